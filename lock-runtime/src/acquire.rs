@@ -32,7 +32,7 @@ use crate::options::{LockOptions, Mode};
 use crate::outstanding::Entry;
 use crate::queue::Made;
 use crate::queue::caller::{Refused, Wait};
-use crate::queue::position::{Arrival, KeptPositions, Positions};
+use crate::queue::position::{Arrival, Positions};
 use crate::release::PendingRelease;
 use crate::renewal::Renewal;
 
@@ -50,14 +50,15 @@ pub(crate) async fn acquire(lease: &LeaseRef, options: &LockOptions) -> Result<L
         lease: lease.clone(),
         unanswered,
         started: Instant::now(),
+        wait: options.wait,
         queues,
         names_holder: keeps || !options.wait.is_zero(),
-        hold_after_ok: options.hold_after_ok,
+        holds_after_ok: options.hold_after_ok.is_some(),
         over: false,
         positions: None,
         entry: None,
     };
-    let ended = lease.core().outstanding().unless_closed(pin!(acquisition.run(options.wait))).await;
+    let ended = lease.core().outstanding().unless_closed(pin!(acquisition.run())).await;
     let outcome = ended.unwrap_or_else(|cause| Err(LockError::unavailable(lease.name(), cause)));
     acquisition.over = true;
     match outcome.map(|()| acquisition.positions.take().zip(acquisition.entry.take())) {
@@ -105,16 +106,18 @@ pub(crate) async fn acquire(lease: &LeaseRef, options: &LockOptions) -> Result<L
 
 /// One acquisition under way. Dropped before its end, and when it failed, it leaves what may have been sent to the
 /// background.
+#[expect(clippy::struct_excessive_bools, reason = "none of them depends on another")]
 struct Acquisition {
     lease: LeaseRef,
     unanswered: Unanswered,
     started: Instant,
+    wait: Duration,
     /// It can take its turn with other processes, or with others of this one, without asking.
     queues: bool,
     /// Its refusal is to say who holds the lock, also if that takes one more request.
     names_holder: bool,
     /// With this, a key that stays says that the work before has succeeded.
-    hold_after_ok: Option<Duration>,
+    holds_after_ok: bool,
     over: bool,
     /// Given up last: the next caller that is let in must find that what was sent is being cleaned up.
     positions: Option<Positions>,
@@ -138,18 +141,17 @@ struct Held {
 
 impl Acquisition {
     /// Waits for the turn, and then as the head for the lock. On the turn's end the next one is let in.
-    async fn run(&mut self, wait: Duration) -> Result<(), LockError> {
+    async fn run(&mut self) -> Result<(), LockError> {
         let entry = self.lease.core().outstanding().enter(self.lease.state());
         self.entry = Some(entry.map_err(|cause| self.unavailable(cause))?);
-        let give_up = self.started.checked_add(wait);
         let mut waiting = false;
-        let (mut since, mut kept) = (self.started, KeptPositions::default());
+        let (mut since, mut kept) = (self.started, None);
         loop {
             let arrival = Arrival {
                 keys: &self.lease.claim().keys,
                 mode: self.lease.claim().mode,
                 may_ask_alongside: !waiting,
-                wait: Wait::new(self.started, wait),
+                wait: Wait::new(self.started, self.wait),
                 wanted: Some(self.lease.state()).filter(|_| self.queues),
                 since,
                 kept,
@@ -160,12 +162,12 @@ impl Acquisition {
                 Some(AttemptEnd::Held(held)) => Some(held),
                 _ => None,
             };
-            if let TurnEnd::Granted = self.head(wait, give_up, waiting, &mut made).await? {
+            if let TurnEnd::Granted = self.head(waiting, &mut made).await? {
                 return Ok(());
             }
             // It asked alongside the others, and has to wait: now in the queue, where one asks for all. Or others had a turn of its
             // meanwhile: it was not polled in time, or waited for another key.
-            kept = self.positions.take().map(Positions::leave).unwrap_or_default();
+            kept = self.positions.take().map(Positions::leave);
             waiting = true;
             since = Instant::now();
         }
@@ -201,19 +203,13 @@ impl Acquisition {
 
     /// What only the first in the queue does: asks the store, and sleeps until it is worth asking again. The first attempt
     /// may have been made already.
-    async fn head(
-        &self,
-        wait: Duration,
-        give_up: Option<Instant>,
-        waiting: bool,
-        made: &mut Option<Held>,
-    ) -> Result<TurnEnd, LockError> {
+    async fn head(&self, waiting: bool, made: &mut Option<Held>) -> Result<TurnEnd, LockError> {
         let Some(positions) = &self.positions else { return Err(self.busy(0, None, None)) };
         // A call that finds the way free costs a SET, and so does one that finds only callers of this process. One
         // that has to wait for another asks with the script that also watches.
-        let contended = positions.was_queued() || !wait.is_zero();
+        let contended = positions.was_queued() || !self.wait.is_zero();
         let watching = waiting || made.is_some() || contended && !positions.is_alone();
-        let mut head = Head::new(wait, give_up, watching);
+        let mut head = Head::new(self.started.checked_add(self.wait), watching);
         loop {
             let Held { key, watch } = if let Some(first) = made.take() {
                 first
@@ -253,7 +249,7 @@ impl Acquisition {
             if !positions.resume() {
                 return Ok(TurnEnd::Over);
             }
-            head.watching = !wait.is_zero();
+            head.watching = !self.wait.is_zero();
         }
     }
 
@@ -283,7 +279,7 @@ impl Acquisition {
         if self.queues && head.watching && has_queue() {
             return;
         }
-        if !head.wait.is_zero()
+        if !self.wait.is_zero()
             && let Some(until) = positions.yield_until(self.lease.token().seed())
             && needs_runtime().is_ok()
         {
@@ -352,7 +348,7 @@ impl Acquisition {
     fn busy(&self, index: usize, retry_after: Option<Duration>, holder: Option<Box<Holder>>) -> LockError {
         let key = self.lease.claim().keys.get(index).map_or("", |key| &**key);
         let name = LockName::new(key, self.lease.site());
-        let kept = KeptKey::of(self.hold_after_ok.is_some(), self.lease.claim().keys.len());
+        let kept = KeptKey::of(self.holds_after_ok, self.lease.claim().keys.len());
         LockError::busy(name, self.started.elapsed(), retry_after, holder, kept)
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use uuid::Uuid;
+use uuid::fmt::Hyphenated;
 
 use crate::error::{StoreError, StoreErrorKind};
 use crate::holder::{uuid, with_permits};
@@ -42,6 +43,9 @@ impl Token {
     /// A new one with the same owner and tag.
     pub(crate) fn another(&self) -> Result<Self, StoreError> {
         let id = random(self.mark)?;
+        if self.text.len() == Hyphenated::LENGTH {
+            return Ok(Self { mark: self.mark, ..Self::of(id, None, None) });
+        }
         let mut buffer = Uuid::encode_buffer();
         let uuid = &*id.hyphenated().encode_lower(&mut buffer);
         let mut text = self.text.to_string();

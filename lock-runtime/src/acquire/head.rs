@@ -16,7 +16,6 @@ const AFTER_EXPIRY: Duration = Duration::from_millis(1);
 
 /// What a head knows from its earlier attempts.
 pub(super) struct Head {
-    pub(super) wait: Duration,
     pub(super) give_up: Option<Instant>,
     /// Until when it waits for releases of its own process: what this process is releasing right now is not busy, unless
     /// the release stays without an answer.
@@ -31,9 +30,9 @@ pub(super) struct Head {
 }
 
 impl Head {
-    pub(super) fn new(wait: Duration, give_up: Option<Instant>, watching: bool) -> Self {
+    pub(super) fn new(give_up: Option<Instant>, watching: bool) -> Self {
         let silence = Backoff::new(SHORTEST_POLL, LONGEST_POLL);
-        Self { wait, give_up, patience: None, watching, names_holder: false, polling: None, silence }
+        Self { give_up, patience: None, watching, names_holder: false, polling: None, silence }
     }
 
     /// Whether its wait is over.

@@ -123,7 +123,7 @@ pub(crate) fn refused_turns(lease: &LeaseState, why: &StoreError) {
         outcome = "no_turns",
         error = %why,
         "the server does not let this account wait in queues of all processes, so processes get the lock in no order: \
-         ACL SETUSER … ~queue:* &queue:* +subscribe +publish +time +lrange +rpush +lset +lrem +ltrim"
+         ACL SETUSER … ~queue:* &queue:* +subscribe +publish +time +lrange +rpush +lset +lrem +ltrim +getex"
     );
 }
 

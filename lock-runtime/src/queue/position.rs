@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
 
 use super::caller::{Arrived, Caller, PositionId, Refused, Standing, Wait};
@@ -117,8 +118,8 @@ pub(crate) struct Arrival<'a> {
     pub(crate) wanted: Option<&'a Arc<LeaseState>>,
     /// When it came, or came back.
     pub(crate) since: Instant,
-    /// From [`Positions::leave`]; empty of one that comes for the first time.
-    pub(crate) kept: KeptPositions,
+    /// From [`Positions::leave`]; none of one that comes for the first time.
+    pub(crate) kept: Option<Box<KeptPositions>>,
 }
 
 /// What one takes along that comes back.
@@ -148,18 +149,38 @@ pub(crate) struct Positions {
 
 impl Positions {
     /// Waits for the right to ask for each of the keys, one after the other. An error comes with the index of its key.
-    pub(crate) async fn enter(
-        queue: &Arc<LocalQueue>,
-        arrival: Arrival<'_>,
-    ) -> Result<Self, (usize, Refused)> {
+    pub(crate) fn enter<'a>(
+        queue: &'a Arc<LocalQueue>,
+        arrival: Arrival<'a>,
+    ) -> impl Future<Output = Result<Self, (usize, Refused)>> + use<'a> {
         let Arrival { keys, mode, may_ask_alongside, wait, wanted, since, kept } = arrival;
+        let (patience, wants_several) = (queue.patience, keys.len() > 1);
+        let caller = Caller { mode, may_ask_alongside, wants_several, wait, patience, kept: None };
+        let ([key], None) = (keys, &kept) else {
+            // Boxed: what it needs would be part of every acquisition.
+            return Box::pin(Self::enter_each(queue, keys, caller, wanted, since, kept)).left_future();
+        };
+        let only = |entered| match entered {
+            Ok(first) => Ok(Self { first, others: Vec::new(), obstacle: Mutex::default() }),
+            Err(refused) => Err((0, refused)),
+        };
+        Position::enter(queue.slot(key), caller, wanted).map(only).right_future()
+    }
+
+    /// The same for one that wants several keys, or comes back.
+    async fn enter_each(
+        queue: &Arc<LocalQueue>,
+        keys: &[Arc<str>],
+        mut caller: Caller,
+        wanted: Option<&Arc<LeaseState>>,
+        since: Instant,
+        kept: Option<Box<KeptPositions>>,
+    ) -> Result<Self, (usize, Refused)> {
         let Some((key, others)) = keys.split_first() else { return Err((0, Refused::Busy(None))) };
-        let KeptPositions { positions: kept, obstacle } = kept;
+        let KeptPositions { positions: kept, obstacle } = kept.map(|kept| *kept).unwrap_or_default();
         let mut kept = kept.into_iter();
         let mut come_to =
             |key| kept.next().unwrap_or_else(|| KeptPosition { slot: queue.slot(key), id: None, turn: None });
-        let (patience, wants_several) = (queue.patience, !others.is_empty());
-        let mut caller = Caller { mode, may_ask_alongside, wants_several, wait, patience, kept: None };
         let first = come_to(key).enter(caller, wanted).await.map_err(|refused| (0, refused))?;
         let mut positions = Self { first, others: Vec::new(), obstacle: Mutex::new(obstacle) };
         for (index, key) in others.iter().enumerate() {
@@ -167,8 +188,7 @@ impl Positions {
                 // It has its patience twice for a key, and once for all keys together.
                 caller.patience = queue.patience.saturating_sub(since.elapsed() / 2);
             }
-            // Boxed: what it needs would be part of every acquisition.
-            let position = Box::pin(positions.enter_next(index + 1, come_to(key), caller)).await;
+            let position = positions.enter_next(index + 1, come_to(key), caller).await;
             positions.others.push(position.map_err(|refused| (index + 1, refused))?);
         }
         if !others.is_empty() {
@@ -204,7 +224,7 @@ impl Positions {
 
     /// It has lost a turn, or has to wait and has none. It can come back to its positions in the queues, and keeps the turns that
     /// it has for a moment.
-    pub(crate) fn leave(self) -> KeptPositions {
+    pub(crate) fn leave(self) -> Box<KeptPositions> {
         let Self { first, others, obstacle } = self;
         let obstacle = Obstacle { since: None, ..*lock(&obstacle) };
         let keep = |position: Position| {
@@ -212,7 +232,8 @@ impl Positions {
             let has_turn = position.standing != Standing::Alongside && position.resume(true);
             KeptPosition { slot, id, turn: has_turn.then_some(position) }
         };
-        KeptPositions { positions: std::iter::once(first).chain(others).map(keep).collect(), obstacle }
+        let positions = std::iter::once(first).chain(others).map(keep).collect();
+        Box::new(KeptPositions { positions, obstacle })
     }
 
     /// Its first attempt, if that was made with the release before it: once.

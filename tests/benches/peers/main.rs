@@ -104,8 +104,9 @@ const SECTIONS: [(&str, Section); 12] = [
     ("memory", memory::run),
 ];
 /// Those of `--topologies`.
-const TOPOLOGIES: [(&str, Section); 3] = [
+const TOPOLOGIES: [(&str, Section); 4] = [
     ("places", topologies::run),
+    ("distant", topologies::distant::run),
     ("silent", topologies::silent::run),
     ("failover", topologies::failover::run),
 ];
@@ -169,10 +170,15 @@ async fn prepare(quick: bool) -> Bench {
     let place = Place { url: server.url(), release };
     let processors = std::thread::available_parallelism().map_or(0, usize::from);
     println!("{}, {processors} processors, all on one machine.\n", tests::server::version());
-    let slow_link = Proxy::start(server.port());
-    slow_link.requests(Flow::Delay(DELAY));
-    slow_link.replies(Flow::Delay(DELAY));
-    Bench { server: Arc::new(server), place, quick, slow_link: Arc::new(slow_link) }
+    Bench { slow_link: Arc::new(slow_link(&server)), server: Arc::new(server), place, quick }
+}
+
+/// A link to the server that takes [`DELAY`] each way.
+fn slow_link(server: &RedisServer) -> Proxy {
+    let link = Proxy::start(server.port());
+    link.requests(Flow::Delay(DELAY));
+    link.replies(Flow::Delay(DELAY));
+    link
 }
 
 /// The SHA-1 of the script by which the product releases a lock, which the server knows from now on.

@@ -65,12 +65,12 @@ impl From<Failure> for StoreError {
     }
 }
 
-/// Which sending of a request was answered, when it was sent on two links.
+/// What came of a sending, and of a second one on another link if there was one.
 enum Raced {
-    /// The first one, or none.
+    /// The answer to the first one, or none.
     First(Result<Value, RequestError>),
-    /// The second one.
-    Second(Result<Answer, Failure>),
+    /// The request ends with this: the answer to the second one, or the end of its time on a link that is only busy.
+    Ended(Result<Answer, Failure>),
 }
 
 /// What the second sending of a request needs.
@@ -103,35 +103,39 @@ impl Asker {
     ) -> Result<Answer, Failure> {
         let (mut request, mut by, mut resent) = (request, By::Hash, false);
         let mut route = Route::to(self.source.place(request.claim()), request.purpose());
-        let runtime = needs_runtime()?;
         let deadline = AnswerDeadline::start(self.response_timeout);
-        let (mut began, give_up) = (deadline.began(), deadline.at());
-        // Whether the whole timeout is left. Only then may the request join a pipeline, which has a timeout of its own.
+        let mut began = deadline.began();
+        // Whether the whole timeout is left. Only then may the request join a pipeline, which has a timeout of its own, and
+        // rely on the pulse.
         let mut fresh = true;
+        // Most requests need nothing of what is boxed here, and its state would be part of each.
         loop {
-            let link = if let Some(link) = self.source.ready(&route, &runtime) {
+            let link = if let Some(link) = self.source.ready(&route, &needs_runtime()?) {
                 link
             } else {
                 fresh = false;
-                self.source.made(&route, deadline, runtime.clone()).await?
+                Box::pin(self.source.made(&route, deadline, needs_runtime()?)).await?
             };
-            let probe_at = link.probe_at(began, give_up);
-            let changed = link.watch(watched, request.ticket(), probe_at).await;
-            let sending = sending(&mut route, std::mem::take(&mut fresh));
+            let changed = match watched {
+                [] => None,
+                keys => link.watch(keys, request.ticket(), link.probe_at(began, deadline.at())).await,
+            };
+            let (sending, answers) = (sending(&mut route, fresh), link.answers());
             let mut first = pin!(link.send(request.at_node(link.node()).command(by), sending, unanswered));
-            let answer = match answered_or_silent(began, probe_at, give_up, || link.answers(), first.as_mut())
-                .await
-            {
-                Waited::Answered(answer) => answer,
-                Waited::TimedOut => return Err(Failure::Store(deadline.error())),
-                Waited::Silent => {
-                    let route = Route::to(route.place, route.purpose);
-                    let second = SecondTry { request, silent: &link, route, deadline, unanswered, watched };
-                    // Boxed: its state is large, and would be part of every request.
-                    match Box::pin(self.ask_another(first, second)).await {
-                        Raced::First(answer) => answer,
-                        Raced::Second(answer) => return answer,
-                    }
+            let answer = 'answer: {
+                // It may have taken its time to begin a watch.
+                if std::mem::take(&mut fresh)
+                    && watched.is_empty()
+                    && let Some(beat) = pin!(link.next_beat()).as_pin_mut()
+                    && let Either::Left((answer, _)) = select(first.as_mut(), beat).await
+                {
+                    break 'answer answer;
+                }
+                let route = Route::to(route.place, route.purpose);
+                let second = SecondTry { request, silent: &link, route, deadline, unanswered, watched };
+                match Box::pin(self.await_answer(first, began, answers, second)).await {
+                    Raced::First(answer) => answer,
+                    Raced::Ended(answer) => return answer,
                 }
             };
             match answer {
@@ -151,7 +155,7 @@ impl Asker {
                     by = By::Text;
                 }
                 Err(RequestError::Failed(error)) if error.code().is_some() => {
-                    if !self.goes_on(request, &mut route, &link, &error, give_up).await {
+                    if !Box::pin(self.goes_on(request, &mut route, &link, &error, deadline.at())).await {
                         return Err(Failure::Reply(error));
                     }
                 }
@@ -166,6 +170,29 @@ impl Asker {
                 }
             }
             (request, began) = (request.while_others(unanswered), Instant::now());
+        }
+    }
+
+    /// Waits for the answer to a sending that `began` when its link had given so many `answers`. If the link is silent, asks on
+    /// another one too.
+    async fn await_answer<F>(
+        &self,
+        mut first: Pin<&mut F>,
+        began: Instant,
+        answers: u64,
+        second: SecondTry<'_>,
+    ) -> Raced
+    where
+        F: Future<Output = Result<Value, RequestError>>,
+    {
+        let (link, give_up) = (second.silent, second.deadline.at());
+        let probe_at = link.probe_at(began, give_up);
+        match answered_or_silent(began, probe_at, give_up, || link.answers() - answers, first.as_mut()).await
+        {
+            Waited::Answered(answer) => Raced::First(answer),
+            Waited::TimedOut => Raced::Ended(Err(Failure::Store(second.deadline.error()))),
+            // Boxed: its state is large, and rarely needed.
+            Waited::Silent => Box::pin(self.ask_another(first, second)).await,
         }
     }
 
@@ -186,8 +213,7 @@ impl Asker {
             Next::Again(Duration::ZERO) => true,
             Next::Again(pause) if Instant::now() + pause >= give_up => false,
             Next::Again(pause) => {
-                // Boxed: rarely needed, and its state would be part of every request.
-                Box::pin(sleep(pause)).await;
+                sleep(pause).await;
                 true
             }
         }
@@ -252,7 +278,7 @@ impl Asker {
             match select(first, pin!(second)).await {
                 Either::Left((answer, second)) if has_met_itself(&answer) => {
                     silent.note_slow();
-                    Raced::Second(second.await)
+                    Raced::Ended(second.await)
                 }
                 Either::Left((answer, _)) if is_reply(&answer) => {
                     silent.note_slow();
@@ -261,17 +287,17 @@ impl Asker {
                 // The first connection has ended. Only the second sending can still be answered.
                 Either::Left((_, second)) => {
                     silent.retire();
-                    Raced::Second(second.await)
+                    Raced::Ended(second.await)
                 }
                 // There is no second connection. The first one may still answer.
                 Either::Right((Err(failure @ Failure::Store(_)), first)) => {
                     let answer = first.await;
                     let counts = is_reply(&answer) && !has_met_itself(&answer);
-                    if counts { Raced::First(answer) } else { Raced::Second(Err(failure)) }
+                    if counts { Raced::First(answer) } else { Raced::Ended(Err(failure)) }
                 }
                 Either::Right((answer, _)) => {
                     silent.retire();
-                    Raced::Second(answer)
+                    Raced::Ended(answer)
                 }
             }
         });

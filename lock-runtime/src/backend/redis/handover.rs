@@ -110,8 +110,7 @@ impl RedisBackend {
         may_wait: bool,
         sent: &Unanswered,
     ) -> Result<Answer, Failure> {
-        let turns = self.asker.source.dial().and_then(Dial::turns);
-        if turns.is_some_and(|turns| may_wait || turns.is_wanted(&claim.token))
+        if self.asker.source.dial().and_then(Dial::turns).is_some_and(|turns| may_wait || turns.is_wanted(&claim.token))
             // Boxed: rarely needed, and its state would be part of every release.
             && let Some(answer) = Box::pin(self.release_in_turn(claim, keep, may_wait, sent)).await
         {
@@ -162,11 +161,13 @@ impl RedisBackend {
         &self,
         claim: &Claim,
         next: &Claim,
+        takes_turns: bool,
         unanswered: &Unanswered,
     ) -> Result<HandedOver, Failure> {
-        let answer = self.asker.ask(Request::hand_over(claim, next), unanswered, &[]).await;
+        let answer = self.asker.ask(Request::hand_over(claim, next, takes_turns), unanswered, &[]).await;
         if is_refused(&answer).is_some_and(|error| !reply::is_wrong_type(error)) {
-            return self.give_up_only(claim, unanswered).await;
+            // Boxed: rarely needed, and its state would be part of every hand-over.
+            return Box::pin(self.give_up_only(claim, unanswered)).await;
         }
         let released = self.released(claim, answer, unanswered).await?;
         let next = matches!(released, Released::Done).then_some(Attempt::Granted { fence: None });
@@ -190,19 +191,33 @@ impl RedisBackend {
         unanswered: &Unanswered,
     ) -> Result<HandedOver, Failure> {
         let Some((turns, runtime, _)) = self.turns(claim) else {
-            return self.give_to_own_next(claim, next, unanswered).await;
+            return self.give_to_own_next(claim, next, false, unanswered).await;
         };
         let wanted = turns.take_wanted(&claim.token);
         if let Some(lock) = wanted.filter(WantedLock::stays_here) {
-            let handed = self.give_to_own_next(claim, next, unanswered).await?;
+            let handed = self.give_to_own_next(claim, next, true, unanswered).await?;
             if handed.next.is_some() {
                 turns.note_stay(lock, &claim.token, &next.token);
             }
             return Ok(handed);
         }
+        let since = wanted.map_or(0, |lock| lock.since);
+        // Boxed: its state would be part of every hand-over within the process.
+        Box::pin(self.give_in_turn(claim, next, unanswered, turns, runtime, since)).await
+    }
+
+    /// The same through the queue of a lock that has not been free `since` then.
+    async fn give_in_turn(
+        &self,
+        claim: &Claim,
+        next: &Claim,
+        unanswered: &Unanswered,
+        turns: &Turns,
+        runtime: Handle,
+        since: u64,
+    ) -> Result<HandedOver, Failure> {
         let ticket = &turns.place(next, unanswered);
         let asks = Some(Asking { claim: next, ticket, asked: Moment::now(), waits: true, dead: &[] });
-        let since = wanted.map_or(0, |lock| lock.since);
         let turn = Turn { turns, runtime, gives_up: Some(claim), asks, since };
         match self.take(claim, &turn, unanswered).await {
             None => self.give_up_only(claim, unanswered).await,

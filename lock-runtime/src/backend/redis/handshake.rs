@@ -18,6 +18,7 @@ use super::hello::{Hello, Role, ServerMode};
 use super::link::{Link, OwnLink};
 use super::pipeline::{CONNECTION_QUEUE, Pipeliner};
 use super::probe::ProbeDelay;
+use super::pulse::Pulse;
 use super::recent::RecentReleases;
 use super::reply::{self, ErrorClass};
 use super::resolver::Resolver;
@@ -149,7 +150,10 @@ impl Handshake {
             runtime.spawn(unconstrained(pipeliner.run(connection.clone(), Arc::clone(&health))));
         let woken = Arc::clone(&pipeliner);
         let wake = runtime.spawn(async move { woken.woken().await });
-        let mut tasks = vec![pipeline_task.abort_handle(), wake.abort_handle()];
+        let pulse = Arc::<Pulse>::default();
+        let (beating, response_timeout) = (Arc::clone(&pulse), self.dial.response_timeout());
+        let beats = runtime.spawn(async move { beating.run(response_timeout).await });
+        let mut tasks = vec![pipeline_task.abort_handle(), wake.abort_handle(), beats.abort_handle()];
         tasks.extend(valid_for.map(|valid| self.log_in_later(&connection, valid, &health, runtime)));
         let is_listening = Arc::new(AtomicBool::new(listens == Some(true)));
         if listens.is_none() {
@@ -161,6 +165,7 @@ impl Handshake {
             connection,
             health,
             pipeliner,
+            pulse,
             acknowledged,
             may_be_replaced: self.expected != Expected::Standalone,
             tasks,

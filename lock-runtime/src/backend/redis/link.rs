@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ConnectionAddr, RedisError, Value};
+use tokio::sync::futures::Notified;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
@@ -19,6 +20,7 @@ use super::given::{Given, GivenRequest};
 use super::health::Health;
 use super::pipeline::Pipeliner;
 use super::probe::answered_by;
+use super::pulse::Pulse;
 use super::reply::{self, ErrorClass, RequestError, per_command};
 use super::request::{By, Request, pipeline};
 use super::tracking::Tracking;
@@ -61,6 +63,7 @@ pub(super) struct OwnLink {
     pub(super) connection: MultiplexedConnection,
     pub(super) health: Arc<Health>,
     pub(super) pipeliner: Arc<Pipeliner>,
+    pub(super) pulse: Arc<Pulse>,
     /// What replicas have to acknowledge of what is sent in pipelines.
     pub(super) acknowledged: Option<Arc<Acknowledged>>,
     /// Its server may have been replaced, and answer all the same.
@@ -105,8 +108,8 @@ impl Link {
                 let in_flight = pipeliner.enter();
                 let may_join = sending == Sending::Together;
                 let answer = if sending == Sending::Asking {
-                    let answer = ask_importing(connection.clone(), cmd, acknowledged.as_deref());
-                    let answer = Box::pin(answer).await;
+                    let answer =
+                        Box::pin(ask_importing(connection.clone(), cmd, acknowledged.as_deref())).await;
                     health.note_answer();
                     answer
                 } else if turn.is_some() || may_join && (in_flight.is_crowded() || pipeliner.has_queued()) {
@@ -121,14 +124,8 @@ impl Link {
                 (answer, request_id(&self.0))
             }
             Channel::Given(given) => {
-                let given_request = given.send(cmd).await.map_err(RequestError::NotSent)?;
-                let request = request_id(&given_request);
-                unanswered.sent(Arc::<GivenRequest>::clone(&given_request));
-                // It may have a time limit of its own.
-                let failed = |error: RedisError| {
-                    if error.is_timeout() { RequestError::Timeout } else { RequestError::Failed(error) }
-                };
-                (given_request.answer().await.map_err(failed), request)
+                // Boxed: its state would be part of every request.
+                Box::pin(send_given(given, cmd, unanswered)).await?
             }
         };
         let answer = answer.and_then(error_reply);
@@ -312,6 +309,14 @@ impl Link {
         }
     }
 
+    /// Ready at the next beat of its [pulse](super::pulse), if it has one now.
+    pub(super) fn next_beat(&self) -> Option<Notified<'_>> {
+        match &*self.0 {
+            Channel::Own(own) => own.pulse.next_beat(),
+            Channel::Given(_) => None,
+        }
+    }
+
     /// When to send a request on another connection too, if its time is from `started` to `give_up`.
     pub(super) fn probe_at(&self, started: Instant, give_up: Instant) -> Instant {
         match &*self.0 {
@@ -382,6 +387,21 @@ impl SentRequest for Channel {
             }
         })
     }
+}
+
+/// Sends a command on a connection of the application: its answer, and the [`request_id`] by which it is in `unanswered`.
+async fn send_given(
+    given: &Given,
+    cmd: Cmd,
+    unanswered: &Unanswered,
+) -> Result<(Result<Value, RequestError>, usize), RequestError> {
+    let request = given.send(cmd).await.map_err(RequestError::NotSent)?;
+    unanswered.sent(Arc::<GivenRequest>::clone(&request));
+    // It may have a time limit of its own.
+    let failed = |error: RedisError| {
+        if error.is_timeout() { RequestError::Timeout } else { RequestError::Failed(error) }
+    };
+    Ok((request.answer().await.map_err(failed), request_id(&request)))
 }
 
 /// Sends `ASKING` and the command in one piece, so that no other request gets in between. Where `ASKING` is refused, the

@@ -20,6 +20,7 @@ mod look;
 mod pipeline;
 mod primary;
 mod probe;
+mod pulse;
 mod recent;
 mod repeat;
 mod reply;
@@ -96,7 +97,7 @@ impl RedisBackend {
     fn under_way(&self, claim: &Claim, keep: Duration) -> Option<UnderWay> {
         let place = self.asker.source.place(claim);
         let releases = self.asker.source.releases(place)?;
-        Some(UnderWay::begin(releases, place, claim, keep))
+        Some(UnderWay::begin(releases, place, keep))
     }
 
     /// Reads who holds a key that does not carry the claim's token.
@@ -232,7 +233,9 @@ impl Backend for RedisBackend {
         Box::pin(async move {
             let under_way = self.under_way(claim, keep);
             let found = self.release_claim(claim, keep).await?;
-            under_way.into_iter().for_each(UnderWay::answered);
+            if let Some(under_way) = under_way {
+                under_way.answered(claim.clone());
+            }
             Ok(found)
         })
     }
@@ -258,7 +261,9 @@ impl Backend for RedisBackend {
         Box::pin(async move {
             let under_way = self.under_way(claim, Duration::ZERO);
             let handed_over = self.give_to_next(claim, next, unanswered).await?;
-            under_way.into_iter().for_each(UnderWay::answered);
+            if let Some(under_way) = under_way {
+                under_way.answered(claim.clone());
+            }
             Ok(handed_over)
         })
     }
@@ -272,7 +277,7 @@ impl Backend for RedisBackend {
         match link.filter(|_| source.reconnects()) {
             Some(link) => {
                 if let Some(under_way) = under_way {
-                    on_done = under_way.detached(on_done);
+                    on_done = under_way.detached(claim.clone(), on_done);
                 }
                 let release = match self.give_up(claim, keep, false) {
                     Some(turn) => Request::turn(claim, &turn).at_node(link.node()).command(By::Hash),
@@ -314,7 +319,9 @@ impl Backend for RedisBackend {
                 Err(Failure::Store(error)) => return Err(error),
             };
             let found = reply::parse_undo(answer, claim.keys.len())?;
-            under_way.into_iter().for_each(UnderWay::answered);
+            if let Some(under_way) = under_way {
+                under_way.answered(claim.clone());
+            }
             Ok(found)
         })
     }

@@ -9,6 +9,8 @@
 //!    pipeline.
 //! 3. The task takes the first pipeline of the queue, sends it and keeps its answers as a future. It does not wait for
 //!    them before it sends the next pipeline, except where replicas have to acknowledge each.
+//! 4. It hands out answers in portions, and sends what their callers ask next before it hands out more. So the
+//!    server works for some callers while others run. If all ran first, server and process would wait for each other by turns.
 //!
 //! Why this is right: one task takes pipelines from the front of the queue and hands each to the connection before it
 //! takes the next. So requests that go through the queue reach the server in the order in which they were queued. The
@@ -25,6 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, Value};
 use tokio::sync::{Notify, oneshot};
@@ -45,6 +48,10 @@ const PIPELINE_FROM: usize = 8;
 const PIPELINE_MAX: usize = 24;
 /// The same where each pipeline waits for replicas, and the next one for its end.
 const ACKNOWLEDGED_MAX: usize = 256;
+/// When so many callers have their answers, they run before more get theirs.
+const PORTION: usize = 16;
+/// After this time all answers are handed out at once: on a busy runtime more may arrive than a portion for each turn.
+const HELD_AT_MOST: Duration = Duration::from_millis(1);
 
 /// How many requests can be queued for the connection's task before a sender has to wait.
 pub(super) const CONNECTION_QUEUE: usize = 1024;
@@ -136,11 +143,11 @@ impl Pipeliner {
         self.in_flight.load(Ordering::Relaxed) == 0
     }
 
-    /// Sends a command in a pipeline, and waits for its answer.
-    pub(super) async fn send(&self, command: Cmd) -> Result<Value, RequestError> {
+    /// Sends a command in a pipeline, also if its answer is not awaited.
+    pub(super) fn send(&self, command: Cmd) -> impl Future<Output = Result<Value, RequestError>> + use<> {
         let (caller, answer) = oneshot::channel();
         self.push(command, Recipient::Awaiting(caller));
-        answer.await.unwrap_or_else(|_| {
+        answer.unwrap_or_else(|_| {
             let ended = io::Error::new(io::ErrorKind::BrokenPipe, "the connection is no longer driven");
             Err(RequestError::Failed(ended.into()))
         })
@@ -198,6 +205,7 @@ impl Pipeliner {
             health,
             sent: VecDeque::new(),
             has_yielded: false,
+            held_since: None,
         }
     }
 
@@ -207,6 +215,19 @@ impl Pipeliner {
 }
 
 impl Queue {
+    /// Ready when requests are waiting.
+    fn poll_requests(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if self.waiting.is_empty() {
+            self.idle = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    }
+
+    fn pop(&mut self) -> Option<PipelineRequests> {
+        self.waiting.pop_front().inspect(|requests| self.last_size = requests.callers.len())
+    }
+
     /// The pipeline task's waker if it has to be woken; the caller back if the task has ended.
     fn push(&mut self, command: Cmd, caller: Recipient, most: usize) -> Result<Option<Waker>, Recipient> {
         if self.closed {
@@ -234,6 +255,8 @@ pub(super) struct PipelineTask {
     sent: VecDeque<Sent>,
     /// It has let the tasks that were ready run first.
     has_yielded: bool,
+    /// Since when answers may be there that it has not handed out. By the real clock: tokio's may be paused.
+    held_since: Option<std::time::Instant>,
 }
 
 /// A pipeline that was handed to the connection.
@@ -295,43 +318,60 @@ impl Sent {
     }
 }
 
+impl PipelineTask {
+    /// Hands what is queued to the connection, as far as that may be done now.
+    fn send_queued(&mut self, cx: &mut Context<'_>) {
+        let acknowledged = self.pipeliner.acknowledged.as_deref();
+        while self.can_send(cx) {
+            let Some(requests) = self.pipeliner.queue().pop() else { return };
+            let mut sent = Sent::new(requests, self.connection.clone(), &self.pipeliner);
+            // The first poll hands the pipeline to the connection.
+            if sent.poll(cx, &self.health, acknowledged).is_pending() {
+                self.sent.push_back(sent);
+            }
+        }
+    }
+
+    /// Hands out the answers that are there, or a portion of them. Whether more may be there.
+    fn answer(&mut self, cx: &mut Context<'_>) -> bool {
+        let (mut answered, held_since) = (0, self.held_since.take());
+        let may_hold = held_since.is_none_or(|since| since.elapsed() < HELD_AT_MOST);
+        while let Some(oldest) = self.sent.front_mut() {
+            if may_hold && answered >= PORTION {
+                self.held_since = Some(held_since.unwrap_or_else(std::time::Instant::now));
+                return true;
+            }
+            answered += oldest.callers.len();
+            if oldest.poll(cx, &self.health, self.pipeliner.acknowledged.as_deref()).is_pending() {
+                break;
+            }
+            self.sent.pop_front();
+        }
+        false
+    }
+
+    /// Whether requests can be sent. If none is queued, the next one wakes the task.
+    fn can_send(&self, cx: &Context<'_>) -> bool {
+        // A connection that waits for replicas does nothing else. So what comes meanwhile goes together, after that.
+        let most = if self.pipeliner.acknowledged.is_some() { 1 } else { MOST_UNANSWERED };
+        self.sent.len() < most && self.pipeliner.queue().poll_requests(cx).is_ready()
+    }
+}
+
 impl Future for PipelineTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = &mut *self;
-        loop {
-            let acknowledged = this.pipeliner.acknowledged.as_deref();
-            while let Some(first) = this.sent.front_mut()
-                && first.poll(cx, &this.health, acknowledged).is_ready()
-            {
-                this.sent.pop_front();
-            }
-            // A connection that waits for replicas does nothing else. So what comes meanwhile goes together, after that.
-            let most = if acknowledged.is_some() { 1 } else { MOST_UNANSWERED };
-            if this.sent.len() >= most {
-                return Poll::Pending;
-            }
-            let mut queue = this.pipeliner.queue();
-            if queue.waiting.is_empty() {
-                queue.idle = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            this.has_yielded = !this.has_yielded;
-            if this.has_yielded {
-                // Tasks that are ready run now, and their requests join this pipeline.
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-            let Some(requests) = queue.waiting.pop_front() else { continue };
-            queue.last_size = requests.callers.len();
-            drop(queue);
-            let mut sent = Sent::new(requests, this.connection.clone(), &this.pipeliner);
-            // The first poll hands the pipeline to the connection. Its answers are polled at the top of the loop.
-            if sent.poll(cx, &this.health, acknowledged).is_pending() {
-                this.sent.push_back(sent);
-            }
+        // With one caller there is nobody to wait for.
+        if self.has_yielded || self.pipeliner.in_flight.load(Ordering::Relaxed) == 1 {
+            self.send_queued(cx);
         }
+        self.has_yielded = self.answer(cx) || self.can_send(cx);
+        if self.has_yielded {
+            // Tasks that are ready run now, and their requests join the next pipeline.
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) enum Waited<T> {
 }
 
 /// Waits for an answer until `probe_at`, then for as long as the connection answers other requests, but not past
-/// `give_up`. `answers` counts all answers of the connection.
+/// `give_up`. `answers` counts the answers of the connection since the request was sent.
 pub(super) async fn answered_or_silent<F: Future>(
     began: Instant,
     probe_at: Instant,
@@ -66,7 +66,7 @@ pub(super) async fn answered_or_silent<F: Future>(
     answers: impl Fn() -> u64,
     mut answer: Pin<&mut F>,
 ) -> Waited<F::Output> {
-    let (mut at, mut before) = (probe_at, answers());
+    let (mut at, mut before) = (probe_at, 0);
     let interval = probe_at.saturating_duration_since(began);
     loop {
         if let Some(answer) = answered_by(at, answer.as_mut()).await {
@@ -143,7 +143,7 @@ mod tests {
         assert!(matches!(waited, Waited::TimedOut) && now.elapsed() >= Duration::from_millis(400));
         let now = Instant::now();
         let (probe_at, give_up) = (now + Duration::from_millis(100), now + Duration::from_millis(400));
-        let waited = answered_or_silent(now, probe_at, give_up, || 7, pin!(never())).await;
+        let waited = answered_or_silent(now, probe_at, give_up, || 0, pin!(never())).await;
         assert!(matches!(waited, Waited::Silent) && now.elapsed() < Duration::from_millis(200));
     }
 

@@ -110,7 +110,6 @@ impl RecentReleases {
 /// A release that is under way, to be remembered when it is answered.
 pub(super) struct UnderWay {
     releases: Arc<RecentReleases>,
-    claim: Claim,
     kept_until: Option<Instant>,
     place: Place,
     began: Instant,
@@ -118,14 +117,14 @@ pub(super) struct UnderWay {
 
 impl UnderWay {
     /// One that goes to the server whose latest releases these are.
-    pub(super) fn begin(releases: Arc<RecentReleases>, place: Place, claim: &Claim, keep: Duration) -> Self {
+    pub(super) fn begin(releases: Arc<RecentReleases>, place: Place, keep: Duration) -> Self {
         let began = Instant::now();
         let kept_until = (!keep.is_zero()).then(|| began + keep);
-        Self { releases, claim: claim.clone(), kept_until, place, began }
+        Self { releases, kept_until, place, began }
     }
 
-    pub(super) fn answered(self) {
-        let Self { releases, claim, kept_until, place, began } = self;
+    pub(super) fn answered(self, claim: Claim) {
+        let Self { releases, kept_until, place, began } = self;
         let release = Release { claim, kept_until, place, began, answered: Instant::now() };
         let mut state = lock(&releases.state);
         if state.is_undone(&release) {
@@ -141,13 +140,13 @@ impl UnderWay {
     }
 
     /// Remembers a detached release when it is done.
-    pub(super) fn detached(self, mut on_done: OnDetached) -> OnDetached {
-        let mut under_way = Some(self);
+    pub(super) fn detached(self, claim: Claim, mut on_done: OnDetached) -> OnDetached {
+        let mut under_way = Some((self, claim));
         Box::new(move |outcome| {
             if outcome == DetachedOutcome::Done
-                && let Some(under_way) = under_way.take()
+                && let Some((under_way, claim)) = under_way.take()
             {
-                under_way.answered();
+                under_way.answered(claim);
             }
             on_done(outcome);
         })
@@ -167,10 +166,13 @@ mod tests {
         Arc::new(RecentReleases::new(&Arc::default()))
     }
 
-    fn release(releases: &Arc<RecentReleases>, place: u16, key: &str) -> UnderWay {
+    fn release(releases: &Arc<RecentReleases>, place: u16) -> UnderWay {
+        UnderWay::begin(Arc::clone(releases), Place(place), Duration::ZERO)
+    }
+
+    fn claim(key: &str) -> Claim {
         let (keys, ttl) = (OneOrMany::one(Arc::from(key)), Duration::from_secs(30));
-        let claim = Claim { keys, token: Arc::from("token"), ttl, mode: Mode::Exclusive, fence: None };
-        UnderWay::begin(Arc::clone(releases), Place(place), &claim, Duration::ZERO)
+        Claim { keys, token: Arc::from("token"), ttl, mode: Mode::Exclusive, fence: None }
     }
 
     async fn due(releases: &RecentReleases) -> Vec<String> {
@@ -182,16 +184,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_latest_releases_are_repeated() {
         let releases = server();
-        release(&releases, 0, "old").answered();
+        release(&releases, 0).answered(claim("old"));
         advance(REMEMBERED_FOR * 2).await;
-        release(&releases, 0, "recent").answered();
-        let late = release(&releases, 0, "late");
+        release(&releases, 0).answered(claim("recent"));
+        let late = release(&releases, 0);
         releases.leave([Place(0)]);
         assert_eq!(due(&releases).await, ["recent"]);
-        late.answered();
+        late.answered(claim("late"));
         assert_eq!(due(&releases).await, ["late"]);
         advance(Duration::from_millis(1)).await;
-        release(&releases, 0, "new").answered();
+        release(&releases, 0).answered(claim("new"));
         releases.leave([Place(0)]);
         assert_eq!(due(&releases).await, ["new"]);
     }
@@ -201,13 +203,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn those_of_other_slots_are_not_repeated() {
         let releases = server();
-        release(&releases, 1, "moved").answered();
-        release(&releases, 2, "stays").answered();
-        let late = release(&releases, 2, "late");
+        release(&releases, 1).answered(claim("moved"));
+        release(&releases, 2).answered(claim("stays"));
+        let late = release(&releases, 2);
         advance(REMEMBERED_FOR * 20).await;
         releases.leave([Place(1)]);
         assert_eq!(due(&releases).await, ["moved"]);
-        late.answered();
+        late.answered(claim("late"));
         releases.note_disconnection();
         assert_eq!(due(&releases).await, ["late"]);
         releases.leave([Place(2)]);
@@ -219,7 +221,7 @@ mod tests {
     async fn not_all_are_remembered() {
         let releases = server();
         for _ in 0..MOST + 10 {
-            release(&releases, 0, "key").answered();
+            release(&releases, 0).answered(claim("key"));
         }
         releases.leave([Place(0)]);
         assert_eq!(due(&releases).await.len(), MOST);

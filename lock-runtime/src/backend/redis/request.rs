@@ -33,8 +33,8 @@ enum Operation<'a> {
     Acquire(&'a [Arc<str>]),
     /// With the time until which the keys are kept, if they are kept.
     Release(Option<Instant>),
-    /// With the claim that has the lock next.
-    HandOver(&'a Claim),
+    /// With the claim that has the lock next, and whether the connection takes turns.
+    HandOver(&'a Claim, bool),
     /// With what the messages of the node begin with that it is sent to.
     Turn(&'a Turn<'a>, &'a str),
     Extend(Duration),
@@ -65,8 +65,8 @@ impl<'a> Request<'a> {
     }
 
     /// Releases a claim, and gives its lock to the next one.
-    pub(super) fn hand_over(claim: &'a Claim, next: &'a Claim) -> Self {
-        Self { claim, operation: Operation::HandOver(next) }
+    pub(super) fn hand_over(claim: &'a Claim, next: &'a Claim, takes_turns: bool) -> Self {
+        Self { claim, operation: Operation::HandOver(next, takes_turns) }
     }
 
     /// Takes a turn, at the lock of this claim.
@@ -105,7 +105,7 @@ impl<'a> Request<'a> {
         match self.operation {
             Operation::Set | Operation::Acquire(_) | Operation::Extend(_) => Purpose::Acknowledged,
             Operation::Release(_)
-            | Operation::HandOver(_)
+            | Operation::HandOver(..)
             | Operation::Turn(..)
             | Operation::Check
             | Operation::Holder(_)
@@ -122,7 +122,7 @@ impl<'a> Request<'a> {
     pub(super) fn may_have_met_itself(&self, answer: &Value) -> bool {
         match self.operation {
             Operation::Set => matches!(answer, Value::Nil),
-            Operation::Release(_) | Operation::HandOver(_) => {
+            Operation::Release(_) | Operation::HandOver(..) => {
                 !matches!(reply::parse_release(answer), Ok(None))
             }
             Operation::Turn(..) => matches!(answer, Value::Int(0)),
@@ -189,7 +189,7 @@ impl<'a> Request<'a> {
                 }
             }
             Operation::Turn(turn, node) => return turn.command(&claim.keys[0], by, node),
-            Operation::HandOver(next) => return hand_over(claim, next, by),
+            Operation::HandOver(next, takes_turns) => return hand_over(claim, next, takes_turns, by),
             Operation::Extend(ttl) => (&family.extend, [Some(millis_ceil(ttl)), None, None]),
             Operation::Check => (&family.check, [None; 3]),
             Operation::Holder(index) => {
@@ -252,10 +252,11 @@ fn fence_key(key: &str) -> String {
 }
 
 /// The command that gives the lock of a claim to the next one of the same process.
-fn hand_over(claim: &Claim, next: &Claim, by: By) -> Cmd {
+fn hand_over(claim: &Claim, next: &Claim, takes_turns: bool, by: By) -> Cmd {
     let (verb, name) = HAND_OVER.named(by);
-    let mut cmd = redis::cmd(verb);
+    let mut cmd = sized(verb, 8, name.len() + claim.keys[0].len() + claim.token.len() + next.token.len());
     cmd.arg(name).arg(1).arg(&*claim.keys[0]).arg(&*claim.token).arg(&*next.token).arg(millis_ceil(next.ttl));
+    cmd.arg(takes_turns);
     cmd
 }
 

@@ -244,8 +244,9 @@ impl Turn<'_> {
     /// For the node whose messages begin with `node`.
     pub(super) fn command(&self, key: &str, by: By, node: &str) -> Cmd {
         let (verb, name) = TURN.named(by);
-        let mut cmd = redis::cmd(verb);
-        cmd.arg(name).arg(2).arg(key).arg(same_slot("queue", key));
+        // Room for all of it, unless tokens are long or dead ones are named.
+        let mut cmd = Cmd::with_capacity(16, name.len() + 2 * key.len() + 192);
+        cmd.arg(verb).arg(name).arg(2).arg(key).arg(same_slot("queue", key));
         cmd.arg(self.gives_up.map_or("", |claim| &claim.token));
         match &self.asks {
             Some(Asking { claim, .. }) => cmd.arg(&*claim.token).arg(millis_ceil(claim.ttl)),

@@ -35,7 +35,8 @@ where
 {
     let (mut sent, began, give_up) = (pin!(sent), Instant::now(), deadline.at());
     let probe_at = link.probe_at(began, give_up);
-    match answered_or_silent(began, probe_at, give_up, || link.answers(), sent.as_mut()).await {
+    let before = link.answers();
+    match answered_or_silent(began, probe_at, give_up, || link.answers() - before, sent.as_mut()).await {
         Waited::Answered(answer) => return Ok((answer, false)),
         Waited::TimedOut => return Err(deadline.error()),
         Waited::Silent => {}

@@ -35,7 +35,7 @@ impl ContestedKeys {
             wait: Wait::Until(None),
             wanted: Some(&lease(&names[0])),
             since: Instant::now(),
-            kept: KeptPositions::default(),
+            kept: None,
         };
         let Ok(positions) = Positions::enter(&self.queue, arrival).await else { panic!("refused") };
         for key in keys {

@@ -16,6 +16,7 @@ use crate::report::Report;
 use crate::runtimes::{Flavour, block_on};
 use floor::QuorumFloor;
 
+pub(crate) mod distant;
 pub(crate) mod failover;
 mod floor;
 pub(crate) mod silent;

@@ -1,0 +1,77 @@
+//! One task, and servers that are a round trip away. Here a cycle takes as long as its round trips do, and not as long as the
+//! processors that all servers share need for its commands.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use lock_runtime::LockManager;
+use tests::cluster::ClusterSet;
+use tests::measure::{Sample, Table};
+use tests::proxy::Proxy;
+use tests::quorum::{QuorumSet, url_of, url_through};
+
+use super::{CLUSTER, QUORUM_OF_5, ROUNDS, RSLOCK_OF_5, SINGLE};
+use crate::contenders::{Contender, Key, Place, Product, Rslock};
+use crate::report::Report;
+use crate::runtimes::{Flavour, block_on};
+use crate::turns::{Entrant, take_turns};
+use crate::{Bench, slow_link};
+
+/// The median time of a cycle, in milliseconds.
+async fn turn<C: Contender>(mut contender: C) -> f64 {
+    let mut times = Sample::default();
+    for key in Key::range(1..=32) {
+        let began = Instant::now();
+        contender.cycle(&key).await.expect("the lock is free");
+        times.push(began.elapsed().as_secs_f64() * 1_000.0);
+    }
+    times.median()
+}
+
+fn entrant<C: Contender>(name: &'static str, contender: C) -> Entrant<f64> {
+    Entrant::new(name, move || turn(contender.clone()))
+}
+
+/// The product on a Cluster, each of whose nodes it reaches by its link.
+async fn on_cluster(links: &HashMap<u16, Proxy>) -> Product {
+    let ports: HashMap<_, _> = links.iter().map(|(node, link)| (*node, link.port())).collect();
+    let url = url_of("redis+cluster", ports.values().copied());
+    let builder = LockManager::builder().address_map(move |host, port| (host.to_owned(), ports[&port]));
+    Product(builder.connect(&url).await.expect("the product connects"))
+}
+
+async fn measure(bench: Bench) -> [Entrant<f64>; 4] {
+    let (cluster, quorum) = (ClusterSet::start_small().await, QuorumSet::start(5).await);
+    let nodes = cluster.nodes().iter().map(|node| (node.port(), slow_link(node))).collect();
+    let voters: Vec<_> = quorum.servers().iter().map(slow_link).collect();
+    let five = Place { url: url_through(&voters), ..bench.place.clone() };
+    let mut entrants = [
+        entrant(SINGLE, Product::connect(&bench.place).await.expect("the product connects")),
+        entrant(CLUSTER, on_cluster(&nodes).await),
+        entrant(QUORUM_OF_5, Product::connect(&five).await.expect("the product connects")),
+        entrant(RSLOCK_OF_5, Rslock::connect(&five).await.expect("a contender connects")),
+    ];
+    take_turns(&mut entrants, ROUNDS).await;
+    entrants
+}
+
+/// Runs the rows. Nothing is counted here, so that a quick run leaves them out.
+pub(crate) fn run(bench: &Bench, report: &mut Report) {
+    if bench.quick {
+        return;
+    }
+    let flavour = Flavour::Delayed;
+    report.say(&format!("## One task, and each server {}\n", flavour.name()));
+    let entrants = block_on(measure(bench.by(flavour)));
+    let times = entrants.each_ref().map(|entrant| entrant.sample(|time| *time));
+    let [single, cluster, quorum, _] = &times;
+    let mut table = Table::new(["place", "a cycle, ms", "time over one server"]);
+    for (entrant, time) in entrants.iter().zip(&times) {
+        table.row([entrant.name.to_owned(), time.spread(1), time.over(single).spread(2)]);
+    }
+    report.say(&table.markdown());
+    let row = |place| format!("{place}, 1 task, over {SINGLE}");
+    let (speed, time) = (single.over(cluster), quorum.over(single));
+    report.timed(&row(CLUSTER), flavour, "speed ≥ 0.85", &speed.spread(2), speed.median() >= 0.85);
+    report.timed(&row(QUORUM_OF_5), flavour, "time of a cycle ≤ 1.6", &time.spread(2), time.median() <= 1.6);
+}
