@@ -348,6 +348,13 @@ async fn turns_need_the_third_line() {
     for waiter in [next, last] {
         assert_eq!(waiter.await.unwrap().unwrap().release().await, ReleaseOutcome::Released);
     }
+    // It goes from caller to caller of one process.
+    let mut held = one.lock("order:1", TTL).acquire().await.unwrap();
+    for waiter in [(); 20].map(|()| waiting(one)) {
+        assert_eq!(held.release().await, ReleaseOutcome::Released);
+        held = waiter.await.unwrap().unwrap();
+    }
+    assert_eq!(held.release().await, ReleaseOutcome::Released);
     // One leaves the queue.
     let held = one.lock("order:1", TTL).acquire().await.unwrap();
     let gone = waiting(other);

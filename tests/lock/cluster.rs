@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{KeyFault, LockErrorKind, LockGuard, LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{
+    KeyFault, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, ReleaseOutcome, StoreErrorKind,
+};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of};
 use tests::events;
 use tests::history::History;
@@ -47,9 +49,18 @@ impl Calls {
     }
 }
 
+/// Managers that are processes to each other: callers of one manager would be kept apart by its queue alone.
+async fn processes(cluster: &ClusterSet, builder: impl Fn() -> LockManagerBuilder) -> Vec<LockManager> {
+    let mut processes = Vec::new();
+    for _ in 0..3 {
+        processes.push(builder().connect_timeout(PATIENCE).connect(&cluster.url()).await.unwrap());
+    }
+    processes
+}
+
 /// Has many tasks lock these keys, each held for some milliseconds, until the calls are over.
 fn workers(
-    locks: &LockManager,
+    processes: &[LockManager],
     keys: &[String],
     tasks: usize,
     history: &History,
@@ -57,7 +68,7 @@ fn workers(
     let calls = Arc::<Calls>::default();
     let tasks = (0..tasks).map(|n| {
         let (locks, keys, history, calls) =
-            (locks.clone(), keys.to_vec(), history.clone(), Arc::clone(&calls));
+            (processes[n % processes.len()].clone(), keys.to_vec(), history.clone(), Arc::clone(&calls));
         tokio::spawn(async move {
             let mut n = n;
             while !calls.over.load(Ordering::Relaxed) {
@@ -160,10 +171,10 @@ async fn several_keys_have_to_be_in_one_slot() {
 async fn slots_move_under_calls_unnoticed() {
     const MOVED: u16 = 1_500;
     let cluster = ClusterSet::start_small().await;
-    let locks = LockManager::builder().connect_timeout(PATIENCE).connect(&cluster.url()).await.unwrap();
+    let processes = processes(&cluster, LockManager::builder).await;
     let (one, other) = (&cluster.nodes()[0], &cluster.nodes()[1]);
     let history = History::new();
-    let (calls, tasks) = workers(&locks, &keys_in(0..=MOVED - 1), 64, &history);
+    let (calls, tasks) = workers(&processes, &keys_in(0..=MOVED - 1), 64, &history);
     calls.go_on(50).await;
     cluster.move_slots(0..=MOVED - 1, one, other).await;
     calls.go_on(50).await;
@@ -175,7 +186,9 @@ async fn slots_move_under_calls_unnoticed() {
     }
     calls.assert_none_failed();
     history.assert_clean();
-    locks.shutdown(PATIENCE).await.unwrap();
+    for locks in processes {
+        locks.shutdown(PATIENCE).await.unwrap();
+    }
     assert_eq!(cluster.keys("*").await, Vec::<String>::new(), "none is left behind");
 }
 
@@ -184,8 +197,8 @@ async fn slots_move_under_calls_unnoticed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slot_that_is_half_moved_is_served() {
     let cluster = ClusterSet::start_small().await;
-    let locks = patient(&cluster).await;
-    let (from, to) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    let processes = processes(&cluster, tests::stores::patient).await;
+    let (locks, from, to) = (&processes[0], &cluster.nodes()[0], &cluster.nodes()[1]);
     let held = locks.lock("{half}:held", TTL).renew().acquire().await.unwrap();
     let slot = slot_of(held.key());
     let (from, to) = if cluster.owner_of_slot(slot).await.port() == from.port() {
@@ -197,7 +210,7 @@ async fn a_slot_that_is_half_moved_is_served() {
     cluster.begin_move(slot, from, to).await;
     let history = History::new();
     let keys: Vec<_> = (0..16).map(|n| format!("{{half}}:{n}")).collect();
-    let (calls, tasks) = workers(&locks, &keys, 16, &history);
+    let (calls, tasks) = workers(&processes, &keys, 16, &history);
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
         calls.go_on(20).await;
@@ -218,7 +231,9 @@ async fn a_slot_that_is_half_moved_is_served() {
     }
     calls.assert_none_failed();
     history.assert_clean();
-    locks.shutdown(PATIENCE).await.unwrap();
+    for locks in processes {
+        locks.shutdown(PATIENCE).await.unwrap();
+    }
     assert_eq!(cluster.keys("*").await, Vec::<String>::new());
 }
 
@@ -226,9 +241,9 @@ async fn a_slot_that_is_half_moved_is_served() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_graceful_failover_is_not_noticed() {
     let cluster = ClusterSet::start().await;
-    let locks = LockManager::builder().connect_timeout(PATIENCE).connect(&cluster.url()).await.unwrap();
+    let processes = processes(&cluster, LockManager::builder).await;
     let history = History::new();
-    let (calls, tasks) = workers(&locks, &keys_in(0..=5_000), 32, &history);
+    let (calls, tasks) = workers(&processes, &keys_in(0..=5_000), 32, &history);
     calls.go_on(50).await;
     cluster.fail_over_to(cluster.replica_of(&cluster.nodes()[0])).await;
     calls.go_on(50).await;
@@ -238,7 +253,9 @@ async fn a_graceful_failover_is_not_noticed() {
     }
     calls.assert_none_failed();
     history.assert_clean();
-    locks.shutdown(PATIENCE).await.unwrap();
+    for locks in processes {
+        locks.shutdown(PATIENCE).await.unwrap();
+    }
     assert_eq!(cluster.keys("*").await, Vec::<String>::new());
 }
 
@@ -247,10 +264,9 @@ async fn a_graceful_failover_is_not_noticed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_node_lets_no_second_holder_in() {
     let cluster = ClusterSet::start().await;
-    let builder = LockManager::builder().connect_timeout(PATIENCE).replicas(1);
-    let locks = builder.connect(&cluster.url()).await.unwrap();
+    let processes = processes(&cluster, || LockManager::builder().replicas(1)).await;
     let (dead, history) = (&cluster.nodes()[0], History::new());
-    let (calls, tasks) = workers(&locks, &keys_in(0..=5_000), 16, &history);
+    let (calls, tasks) = workers(&processes, &keys_in(0..=5_000), 16, &history);
     calls.go_on(50).await;
     dead.kill().await;
     let promoted = cluster.promoted(cluster.replica_of(dead)).await;
@@ -263,7 +279,9 @@ async fn a_killed_node_lets_no_second_holder_in() {
         task.await.unwrap();
     }
     history.assert_clean();
-    locks.shutdown(PATIENCE).await.unwrap();
+    for locks in processes {
+        locks.shutdown(PATIENCE).await.unwrap();
+    }
     assert_eq!(cluster.keys("*").await, Vec::<String>::new());
 }
 

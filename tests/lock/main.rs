@@ -7,6 +7,7 @@ mod clocks;
 mod cluster;
 mod cluster_faults;
 mod conformance;
+mod crowds;
 mod errors;
 mod exclusion;
 mod failover;

@@ -194,7 +194,7 @@ async fn to_a_cluster() -> (RedisServer, Proxy, ClusterConnection) {
 mod a_cluster_connection {
     use super::*;
 
-    /// Promise 1: leases in many slots of all nodes are renewed, for two leases long.
+    /// Promise 1: leases in many slots of all nodes are renewed, for three leases long.
     #[tokio::test]
     async fn renews_leases_of_all_slots() {
         let cluster = ClusterSet::start_small().await;
@@ -214,7 +214,7 @@ mod a_cluster_connection {
                 break;
             }
         }
-        tokio::time::sleep(ttl * 2).await;
+        tokio::time::sleep(ttl * 3).await;
         let lost: Vec<_> = guards.iter().filter(|guard| guard.is_lost()).map(|guard| guard.key()).collect();
         assert_eq!(lost, Vec::<&str>::new());
         for guard in guards {

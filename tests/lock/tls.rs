@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use lock_runtime::{Credentials, LockErrorKind, ReleaseOutcome, StoreErrorKind, Tls};
 use tests::cluster::ClusterSet;
+use tests::process::passed_alone;
 use tests::proxy::Proxy;
 use tests::sentinels::SentinelSet;
 use tests::server::RedisServer;
@@ -46,6 +48,9 @@ fn certificates(authority: &Authority) -> Tls {
 /// Promise 4: a lock over TLS, with an own authority and a client certificate. No provider of cryptography was chosen before.
 #[tokio::test]
 async fn an_own_authority_and_a_client_certificate() {
+    if passed_alone().await {
+        return;
+    }
     let authority = Authority::new();
     let secure = Secure::start(&authority, &NAMES, false).await;
     let locks = patient().tls(certificates(&authority)).connect(&secure.url()).await.unwrap();
@@ -53,9 +58,14 @@ async fn an_own_authority_and_a_client_certificate() {
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
-/// Promise 4: each mistake has a sentence of its own, none of which shows a certificate or a key.
+/// Promise 4: each mistake has a sentence of its own, none of which shows a certificate or a key. On every topology it is
+/// made before a server has said what it is.
 #[tokio::test]
 async fn each_mistake_has_a_sentence_of_its_own() {
+    tokio::join!(mistakes("", ""), mistakes("+sentinel", "/locks"), mistakes("+cluster", ""));
+}
+
+async fn mistakes(topology: &str, path: &str) {
     let (authority, other) = (Authority::new(), Authority::new());
     let good = Secure::start(&authority, &NAMES, false).await;
     let expired = Secure::start(&authority, &NAMES, true).await;
@@ -63,19 +73,23 @@ async fn each_mistake_has_a_sentence_of_its_own() {
     let without = Tls::new().ca_pem(authority.pem());
     let client = other.certificate(&["client"]);
     let unknown = Tls::new().ca_pem(other.pem()).client_pem(client.pem, client.key);
-    let mut sentences = Vec::new();
-    for (what, tls, server) in [
-        ("no client certificate", without, &good),
-        ("an unknown authority", unknown, &good),
-        ("an expired certificate", certificates(&authority), &expired),
-        ("a certificate for another host", certificates(&authority), &elsewhere),
-    ] {
-        let error = patient().tls(tls).connect(&server.url()).await.err();
+    let sentence = async |what: &str, tls, server: &Secure| {
+        let url = format!("rediss{topology}://127.0.0.1:{}{path}", server.port);
+        let error = patient().tls(tls).connect(&url).await.err();
         let error = error.unwrap_or_else(|| panic!("{what} was taken"));
         assert_eq!(error.kind(), LockErrorKind::Connect, "{what}");
-        sentences.push(error.to_string().replace(&server.port.to_string(), "PORT"));
-    }
-    let plain = patient().tls(certificates(&authority)).connect("redis://127.0.0.1:1").await.unwrap_err();
+        error.to_string().replace(&server.port.to_string(), "PORT")
+    };
+    // At the same time: Sentinels are asked again for most of the time to connect.
+    let mut sentences = join_all([
+        sentence("no client certificate", without, &good),
+        sentence("an unknown authority", unknown, &good),
+        sentence("an expired certificate", certificates(&authority), &expired),
+        sentence("a certificate for another host", certificates(&authority), &elsewhere),
+    ])
+    .await;
+    let url = format!("redis{topology}://127.0.0.1:1{path}");
+    let plain = patient().tls(certificates(&authority)).connect(&url).await.unwrap_err();
     sentences.push(plain.to_string());
     for (index, sentence) in sentences.iter().enumerate() {
         println!("{sentence}");

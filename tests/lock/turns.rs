@@ -3,13 +3,15 @@
 mod cluster;
 mod faults;
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
 use tests::events;
+use tests::history::History;
 use tests::measure::takes_at_most;
 use tests::monitor::Monitor;
-use tests::proxy::Proxy;
+use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::stores::patient;
 use tests::{PATIENCE, eventually};
@@ -443,4 +445,104 @@ async fn a_long_value_is_not_published() {
     two.server.del(KEY).await;
     release(waiter.await.unwrap().unwrap()).await;
     two.is_clean().await;
+}
+
+/// Promise 10: a lock that other clients want is left free more often. That costs other locks nothing.
+#[tokio::test]
+async fn an_outsider_slows_down_no_other_lock() {
+    let two = Processes::<2>::patient().await;
+    two.server.set_px("lock:shared", "an outsider", 600_000).await;
+    let monitor = Monitor::attach(&two.server);
+    let (began, mut guard) = (Instant::now(), two.held().await);
+    let mut holds = 0;
+    while began.elapsed() < Duration::from_secs(2) {
+        let refused = two.locks[holds % 2].lock("shared", TTL).wait(Duration::from_millis(15)).acquire();
+        assert!(refused.await.unwrap_err().is_busy());
+        holds += 1;
+        let waiter = two.waiter(holds % 2).await;
+        two.hears((holds + 1) % 2).await;
+        release(guard).await;
+        guard = waiter.await.unwrap().unwrap();
+    }
+    let sent = monitor.settled().await;
+    let left_free = sent.iter().filter(|command| command.is("DEL") && command.args[1] == KEY).count();
+    let most = usize::try_from(began.elapsed().as_millis() / 200).unwrap() + 1;
+    assert!(left_free <= most, "it was left free after {left_free} of {holds} holds");
+}
+
+/// Promise 1: a key that is to stay is not handed to a process that waits in the queue already.
+#[tokio::test]
+async fn a_lock_is_not_handed_on_before_its_hold_is_over() {
+    let two = Processes::<2>::patient().await;
+    let held = two.locks[0].lock("order:1", TTL * 2).hold_at_least(TTL).acquire().await.unwrap();
+    let (token, waiter) = (held.token().to_owned(), two.waiter(1).await);
+    two.hears(0).await;
+    release(held).await;
+    two.hears(1).await;
+    assert_eq!(two.server.get(KEY).await, Some(token + " kept"));
+    assert!(!waiter.is_finished());
+    two.server.call::<()>(&["PEXPIRE", KEY, "1"]).await;
+    release(waiter.await.unwrap().unwrap()).await;
+    two.is_clean().await;
+}
+
+/// Promise 1, promise 10: one of them may not queue, and so locks as all did before there were queues.
+#[tokio::test]
+async fn processes_with_and_without_turns_exclude_each_other_and_go_on() {
+    let Processes { server, proxies: _proxies, mut locks } = Processes::<2>::patient().await;
+    server.call::<()>(&["ACL", "SETUSER", "old", "on", ">pw", "~lock:*", "+@all", "resetchannels"]).await;
+    locks.push(patient().connect(&server.url_with("old", "pw")).await.unwrap());
+    let (history, holds) = (History::new(), [const { Cell::new(0) }; 3]);
+    let work = async |process: usize| {
+        while holds.iter().any(|holds| holds.get() < 20) {
+            let guard = locks[process].lock("order:1", TTL).wait(TTL).acquire().await.unwrap();
+            let section = history.enter(KEY, Instant::now() + guard.remaining(), guard.token(), None);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            drop(section);
+            guard.release().await;
+            holds[process].update(|holds| holds + 1);
+        }
+    };
+    tokio::join!(work(0), work(1), work(2));
+    history.assert_clean();
+}
+
+/// Promise 9: the same is said where the server cannot tell of changes at all.
+#[tokio::test]
+async fn a_server_that_pushes_nothing_is_named_as_the_reason() {
+    for (command, reason) in [("HELLO", "RESP3"), ("CLIENT", "CLIENT TRACKING")] {
+        let (recorder, _guard) = events::Recorder::install();
+        let server = RedisServer::start().await;
+        let proxy = Proxy::start(server.port());
+        proxy.every(command, Fault::error(&format!("ERR unknown command '{command}'")));
+        server.set_px(KEY, "someone else", 60_000).await;
+        let waiter = waiting(&patient().connect(&proxy.url()).await.unwrap());
+        let said = || recorder.events().into_iter().filter(|event| event.field("outcome") == "no_turns");
+        eventually("it is said", PATIENCE, async || said().count() > 0).await;
+        server.del(KEY).await;
+        release(waiter.await.unwrap().unwrap()).await;
+        let said: Vec<_> = said().collect();
+        assert!(said.len() == 1 && said[0].field("error").contains(reason), "{said:?}");
+    }
+}
+
+/// Promise 10: it goes from caller to caller of one process for one command, also under an account without `GETEX`.
+#[tokio::test]
+async fn a_lock_stays_in_its_process_with_and_without_getex() {
+    const CALLERS: usize = 50;
+    for right in ["+getex", "-getex"] {
+        let one = Processes::<1>::patient().await;
+        one.server.call::<()>(&["ACL", "SETUSER", "default", right]).await;
+        let mut guard = one.held().await;
+        let waiters: Vec<_> = (0..CALLERS).map(|_| waiting(&one.locks[0])).collect();
+        one.hears(0).await;
+        one.proxies[0].take_commands();
+        for waiter in waiters {
+            release(guard).await;
+            guard = waiter.await.unwrap().unwrap();
+            one.holds(&guard).await;
+        }
+        let sent = one.proxies[0].take_commands().len();
+        assert!(sent < CALLERS * 2, "{sent} commands with {right}");
+    }
 }

@@ -122,8 +122,9 @@ pub(crate) fn refused_turns(lease: &LeaseState, why: &StoreError) {
         lease,
         outcome = "no_turns",
         error = %why,
-        "the server does not let this account wait in queues of all processes, so processes get the lock in no order: \
-         ACL SETUSER … ~queue:* &queue:* +subscribe +publish +time +lrange +rpush +lset +lrem +ltrim +getex"
+        "the server does not let this manager wait in queues of all processes, so processes get the lock in no order. \
+         It needs RESP3, and ACL SETUSER … ~queue:* &queue:* +client|tracking +subscribe +publish +time +lrange +rpush \
+         +lset +lrem +ltrim +getex"
     );
 }
 

@@ -1,7 +1,7 @@
 //! Turns under faults: whatever is lost, late, repeated or forgotten, the next one gets the lock, and only that one.
 
 use tests::monitor::Executed;
-use tests::proxy::{Command, Fault, Flow};
+use tests::proxy::{Command, Flow};
 
 use super::*;
 
@@ -327,19 +327,44 @@ async fn a_holder_does_not_wait_for_its_own_lock() {
 #[tokio::test]
 async fn a_grant_that_nobody_takes_is_handed_on() {
     let three = Processes::<3>::patient().await;
+    let from_release_to_grant = async || {
+        let held = three.held().await;
+        let gone = three.waiter(1).await;
+        let next = three.waiter(2).await;
+        three.hears(0).await;
+        three.proxies[1].replies(Flow::Hold);
+        let released = Instant::now();
+        release(held).await;
+        gone.abort();
+        assert!(gone.await.unwrap_err().is_cancelled());
+        three.proxies[1].pass();
+        let guard = next.await.unwrap().unwrap();
+        let took = released.elapsed();
+        three.holds(&guard).await;
+        release(guard).await;
+        three.is_clean().await;
+        took
+    };
+    // By itself the grant would end after a second.
+    takes_at_most(Duration::from_millis(500), from_release_to_grant).await;
+}
+
+/// Promise 10: a process that is stopped is granted the lock all the same. That costs the next one a second, and not a ttl.
+#[tokio::test]
+async fn a_waiter_that_is_stopped_costs_a_second() {
+    let three = Processes::<3>::patient().await;
     let held = three.held().await;
-    let gone = three.waiter(1).await;
+    let _stopped = three.waiter(1).await;
     let next = three.waiter(2).await;
     three.hears(0).await;
-    three.proxies[1].replies(Flow::Hold);
+    three.proxies[1].black_hole();
+    // The next one cannot take the lock before its time has been read.
+    three.proxies[2].requests(Flow::Hold);
     release(held).await;
-    gone.abort();
-    assert!(gone.await.unwrap_err().is_cancelled());
-    three.proxies[1].pass();
+    assert!(three.server.pttl(KEY).await <= 1_000);
+    three.proxies[2].pass();
     let guard = next.await.unwrap().unwrap();
     three.holds(&guard).await;
-    release(guard).await;
-    three.is_clean().await;
 }
 
 /// Promise 9: the connection on which a process waits leads nowhere, and is replaced when another of its calls notices

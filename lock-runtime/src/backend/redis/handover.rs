@@ -21,7 +21,7 @@ use super::route::Route;
 use super::turns::{Asking, Turn, Turns, WantedLock};
 use crate::backend::{Ask, Attempt, Claim, HandedOver, HandsOver, Queues, Released, Unanswered};
 use crate::clock::Moment;
-use crate::error::{StoreError, needs_runtime};
+use crate::error::{StoreError, StoreErrorKind, needs_runtime};
 use crate::key::shares_slot;
 
 /// Whether the server refuses a request that another form of it may not need to be permitted.
@@ -145,6 +145,12 @@ impl RedisBackend {
         let (turns, runtime, link) = self.turns(claim)?;
         // What does not know that soon is asked without a queue, which has a time limit of its own.
         if !link.gets_pushes(Instant::now() + self.asker.response_timeout / 4).await {
+            if !link.takes_turns() {
+                turns.note_refusal(StoreError::new(
+                    StoreErrorKind::Refused,
+                    "the server refuses CLIENT TRACKING",
+                ));
+            }
             return None;
         }
         let ticket = &turns.place(claim, unanswered);

@@ -60,7 +60,8 @@ impl Expected {
             ),
             (_, Hello { role: Some(Role::Replica), .. }) => (
                 StoreErrorKind::Refused,
-                "READONLY this server is a replica, and grants nothing: name its primary, or the Sentinels that know it",
+                "READONLY this server is a replica, and grants nothing: name its primary, or write \
+                 redis+sentinel://host:26379/NAME for the Sentinels that know it",
             ),
             (Self::Standalone | Self::Watched, _) => return Ok(()),
         };
@@ -181,8 +182,12 @@ impl Handshake {
         runtime: &Handle,
     ) -> Option<Channels> {
         let turns = self.dial.turns().filter(|_| self.acknowledged.is_none())?;
+        let Some(tracking) = tracking else {
+            turns.note_refusal(StoreError::new(StoreErrorKind::Refused, "the server does not speak RESP3"));
+            return None;
+        };
         let names = [turns.notices(), turns.grants(runtime)];
-        Some(Channels { connection: connection.clone(), tracking: Arc::clone(tracking?), names })
+        Some(Channels { connection: connection.clone(), tracking: Arc::clone(tracking), names })
     }
 
     /// Listens to channels. Whether it can; none if the server cannot say that now.

@@ -44,7 +44,7 @@ use crate::util::{LiveMap, lock, millis_ceil};
 
 /// For how long a lock is handed on before it is left free for a moment.
 const STRETCH: Duration = Duration::from_millis(200);
-/// The same after a holder was met that is in no queue: for so long.
+/// The same after a holder of it was met that is in no queue: for so long.
 const SHORT_STRETCH: Duration = Duration::from_millis(10);
 const LATELY: Duration = Duration::from_secs(1);
 /// So many locks are remembered for which others wait. If there are more, those that were noted longer ago than this are
@@ -66,8 +66,8 @@ pub(super) struct Turns {
     /// The places of its callers in queues, by their tokens. One that has left hears of a grant all the same, and so does one
     /// whose connection was replaced.
     places: Mutex<LiveMap<Arc<str>, Weak<Ticket>>>,
-    /// When a holder was last met that is in no queue.
-    met_outsider: Mutex<Option<Instant>>,
+    /// At which keys a holder was met that is in no queue, and when.
+    met_outsider: Mutex<LiveMap<Arc<str>, Instant>>,
     /// When the server last refused queues; and why, until that was reported.
     refused: Mutex<(Option<Instant>, Option<StoreError>)>,
 }
@@ -202,14 +202,23 @@ impl Turns {
         lock(&self.refused).0.is_some_and(|at| at.elapsed() < REFUSED_FOR)
     }
 
-    /// How long it takes until all locks are left free, after this time of the server.
-    fn until_free(&self, now: u64) -> Duration {
-        let stretch = millis_ceil(self.stretch());
+    /// The holder of this key is in no queue.
+    fn note_outsider(&self, key: &Arc<str>) {
+        let mut met = lock(&self.met_outsider);
+        if met.len() == met.capacity() {
+            met.retain(|_, at| at.elapsed() < LATELY);
+        }
+        met.insert(Arc::clone(key), Instant::now());
+    }
+
+    /// How long it takes until a lock is left free, after this time of the server.
+    fn until_free(&self, key: &str, now: u64) -> Duration {
+        let stretch = millis_ceil(self.stretch(key));
         Duration::from_millis(stretch - now % stretch)
     }
 
-    fn stretch(&self) -> Duration {
-        let met = lock(&self.met_outsider).is_some_and(|at| at.elapsed() < LATELY);
+    fn stretch(&self, key: &str) -> Duration {
+        let met = lock(&self.met_outsider).get(key).is_some_and(|at| at.elapsed() < LATELY);
         if met { SHORT_STRETCH } else { STRETCH }
     }
 }
@@ -254,7 +263,7 @@ impl Turn<'_> {
         };
         cmd.arg(format!("{}:", self.turns.notices())).arg(self.runtime.id().to_string());
         cmd.arg(u8::from(self.asks.is_some_and(|asking| asking.waits))).arg(self.since);
-        cmd.arg(millis_ceil(self.turns.stretch())).arg(millis_ceil(FREE_FOR)).arg(node);
+        cmd.arg(millis_ceil(self.turns.stretch(key))).arg(millis_ceil(FREE_FOR)).arg(node);
         for token in self.asks.iter().flat_map(|asking| asking.dead) {
             cmd.arg(&**token);
         }
@@ -277,7 +286,7 @@ impl Turn<'_> {
                 ticket.close();
                 if waiting > 0 || self.gives_up.is_some() {
                     let (noted, by_others) = (Instant::now(), waiting > 0);
-                    let look_at = noted.checked_add(self.turns.until_free(now));
+                    let look_at = noted.checked_add(self.turns.until_free(&claim.keys[0], now));
                     let lock = WantedLock { since, noted, by_others, look_at };
                     self.turns.remember(&claim.token, lock);
                 }
@@ -289,7 +298,7 @@ impl Turn<'_> {
                     None => ticket.close(),
                 }
                 if rank.is_some_and(|rank| !rank.holder_knows) {
-                    *lock(&self.turns.met_outsider) = Some(Instant::now());
+                    self.turns.note_outsider(&claim.keys[0]);
                 }
                 if rank.is_some_and(|rank| rank.before == 0)
                     && holder.is_none()
