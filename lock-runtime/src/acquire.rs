@@ -167,7 +167,7 @@ impl Acquisition {
             }
             // It asked alongside the others, and has to wait: now in the queue, where one asks for all. Or others had a turn of its
             // meanwhile: it was not polled in time, or waited for another key.
-            kept = self.positions.take().map(Positions::leave);
+            kept = self.positions.take().map(Positions::leave).map(Box::new);
             waiting = true;
             since = Instant::now();
         }

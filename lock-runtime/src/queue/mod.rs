@@ -75,7 +75,8 @@
 //! # Files
 //!
 //! Each imports from those before it: [`fairness`] among processes, [`caller`], the state machine of one key in [`slot`],
-//! the map of all keys here, [`waiting`] in a queue, the [`position`] of an acquisition, and what is [`unsettled`] after it.
+//! the map of all keys here, [`waiting`] in a queue, the [`obstacle`] and the [`position`] of an acquisition, and
+//! what is [`unsettled`] after it.
 
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::hash::BuildHasher;
@@ -97,6 +98,7 @@ use crate::util::LiveMap;
 
 pub(crate) mod caller;
 mod fairness;
+mod obstacle;
 pub(crate) mod position;
 mod slot;
 pub(crate) mod unsettled;

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::caller::{Arrived, Caller, PositionId, Refused, Standing, Wait};
 use super::fairness::Fairness;
+use super::obstacle::Obstacle;
 use super::slot::{MARGIN, SlotQueue};
 use super::waiting::Waiting;
 use super::{FirstAttempt, LeaseState, LocalQueue, Made, SlotRef};
@@ -129,17 +130,6 @@ pub(crate) struct KeptPositions {
     obstacle: Obstacle,
 }
 
-/// What is in the way of one that wants several keys.
-#[derive(Clone, Copy, Default)]
-struct Obstacle {
-    /// The latest key that was, by its index.
-    key: Option<usize>,
-    /// Since when one is; none while it asks for the first time.
-    since: Option<Instant>,
-    /// How often it was another key than before.
-    changes: u32,
-}
-
 /// The positions at all keys of one acquisition.
 pub(crate) struct Positions {
     first: Position,
@@ -192,7 +182,7 @@ impl Positions {
             positions.others.push(position.map_err(|refused| (index + 1, refused))?);
         }
         if !others.is_empty() {
-            lock(&positions.obstacle).since = None;
+            lock(&positions.obstacle).restart();
             positions.resume();
             for position in positions.each() {
                 position.slot.with(|queue| queue.note_attempt(position.standing));
@@ -218,22 +208,23 @@ impl Positions {
             self.resume();
             return entering.await;
         }
-        self.note_obstacle(index);
+        lock(&self.obstacle).note(index);
         self.asleep(entering).await
     }
 
     /// It has lost a turn, or has to wait and has none. It can come back to its positions in the queues, and keeps the turns that
     /// it has for a moment.
-    pub(crate) fn leave(self) -> Box<KeptPositions> {
+    pub(crate) fn leave(self) -> KeptPositions {
         let Self { first, others, obstacle } = self;
-        let obstacle = Obstacle { since: None, ..*lock(&obstacle) };
+        let mut obstacle = *lock(&obstacle);
+        obstacle.restart();
         let keep = |position: Position| {
             let (slot, id) = (position.slot.clone(), position.place);
             let has_turn = position.standing != Standing::Alongside && position.resume(true);
             KeptPosition { slot, id, turn: has_turn.then_some(position) }
         };
         let positions = std::iter::once(first).chain(others).map(keep).collect();
-        Box::new(KeptPositions { positions, obstacle })
+        KeptPositions { positions, obstacle }
     }
 
     /// Its first attempt, if that was made with the release before it: once.
@@ -265,21 +256,10 @@ impl Positions {
         positions.filter_map(|position| position.took_over.take())
     }
 
-    /// One of several keys is in its way.
-    fn note_obstacle(&self, key: usize) {
-        let mut obstacle = lock(&self.obstacle);
-        obstacle.changes += u32::from(obstacle.key.is_some_and(|before| before != key));
-        obstacle.key = Some(key);
-        obstacle.since.get_or_insert_with(Instant::now);
-    }
-
-    /// Whether it keeps the turn at the key with this index while it waits: where it waits, and for a moment at the others. Who
-    /// holds what it waits for may want one of those. Where others have each of them in turn, the moments become longer, until it
-    /// gets in.
+    /// Whether it keeps the turn at the key with this index while it waits.
     fn keeps(&self) -> impl Fn(usize) -> bool + use<> {
-        let Obstacle { key: obstacle, since, changes } = *lock(&self.obstacle);
-        let moment = (self.first.slot.queue.patience / 2).saturating_mul(1 << changes.min(8));
-        move |key| obstacle == Some(key) || since.is_none_or(|since| since.elapsed() < moment)
+        let (obstacle, patience) = (*lock(&self.obstacle), self.first.slot.queue.patience);
+        move |key| obstacle.keeps(key, patience)
     }
 
     /// Waits for something else than an answer of the store. If it is not polled meanwhile, it loses its turns;
@@ -385,7 +365,7 @@ impl Positions {
     /// at the other keys for a moment.
     pub(crate) fn note_refusal(&self, index: usize, stays: bool, holder: Option<&Holder>) {
         if !self.others.is_empty() {
-            self.note_obstacle(index);
+            lock(&self.obstacle).note(index);
         }
         for (at, position) in self.each().enumerate() {
             if at == index || stays {

@@ -160,17 +160,23 @@ impl Asker {
                     }
                 }
                 Err(RequestError::Failed(error)) => {
-                    link.retire();
-                    self.source.note_trouble();
-                    let kind = kind_of(&error);
-                    if resent || kind == StoreErrorKind::Nonsense || !self.source.reconnects() {
-                        return Err(Failure::Store(StoreError::new(kind, error.to_string()).because(&error)));
-                    }
+                    self.survives(&link, &error, resent)?;
                     (request, by, resent) = (request.for_resend(), By::Text, true);
                 }
             }
             (request, began) = (request.while_others(unanswered), Instant::now());
         }
+    }
+
+    /// Gives up a link that has failed without a reply. An error unless the request is sent again.
+    fn survives(&self, link: &Link, error: &RedisError, was_resent: bool) -> Result<(), StoreError> {
+        link.retire();
+        self.source.note_trouble();
+        let kind = kind_of(error);
+        if was_resent || kind == StoreErrorKind::Nonsense || !self.source.reconnects() {
+            return Err(StoreError::new(kind, error.to_string()).because(error));
+        }
+        Ok(())
     }
 
     /// Waits for the answer to a sending that `began` when its link had given so many `answers`. If the link is silent, asks on

@@ -31,9 +31,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::reply::per_command;
+use super::reply::{RequestError, per_command};
 use super::request::pipeline;
-use crate::backend::{BoxFuture, Claim, SentRequest, Settled};
+use crate::backend::{BoxFuture, Claim, SentRequest, Settled, Unanswered, request_id};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::key::hash_tag;
 use crate::util::lock;
@@ -203,8 +203,23 @@ impl Given {
         self.may_resend
     }
 
+    /// Sends a command: its answer, and the [`request_id`] by which it is in `unanswered`.
+    pub(super) async fn ask(
+        &self,
+        cmd: Cmd,
+        unanswered: &Unanswered,
+    ) -> Result<(Result<Value, RequestError>, usize), RequestError> {
+        let request = self.send(cmd).await.map_err(RequestError::NotSent)?;
+        unanswered.sent(Arc::<GivenRequest>::clone(&request));
+        // It may have a time limit of its own.
+        let failed = |error: RedisError| {
+            if error.is_timeout() { RequestError::Timeout } else { RequestError::Failed(error) }
+        };
+        Ok((request.answer().await.map_err(failed), request_id(&request)))
+    }
+
     /// Gives the command to a connection. Dropped before it is ready, it has sent nothing, and waits no longer for one of a pool.
-    pub(super) async fn send(&self, cmd: Cmd) -> Result<Arc<GivenRequest>, StoreError> {
+    async fn send(&self, cmd: Cmd) -> Result<Arc<GivenRequest>, StoreError> {
         let answer = self.connection.send(cmd).await.map_err(|error| {
             StoreError::new(StoreErrorKind::Connection, error.to_string()).because(&error)
         })?;

@@ -16,7 +16,7 @@ use super::acknowledged::Acknowledged;
 use super::dangers::{Use, dangers};
 use super::deadline::AnswerDeadline;
 use super::detached::Detached;
-use super::given::{Given, GivenRequest};
+use super::given::Given;
 use super::health::Health;
 use super::pipeline::Pipeliner;
 use super::probe::answered_by;
@@ -123,10 +123,8 @@ impl Link {
                 };
                 (answer, request_id(&self.0))
             }
-            Channel::Given(given) => {
-                // Boxed: its state would be part of every request.
-                Box::pin(send_given(given, cmd, unanswered)).await?
-            }
+            // Boxed: its state would be part of every request.
+            Channel::Given(given) => Box::pin(given.ask(cmd, unanswered)).await?,
         };
         let answer = answer.and_then(error_reply);
         let is_known = match &answer {
@@ -387,21 +385,6 @@ impl SentRequest for Channel {
             }
         })
     }
-}
-
-/// Sends a command on a connection of the application: its answer, and the [`request_id`] by which it is in `unanswered`.
-async fn send_given(
-    given: &Given,
-    cmd: Cmd,
-    unanswered: &Unanswered,
-) -> Result<(Result<Value, RequestError>, usize), RequestError> {
-    let request = given.send(cmd).await.map_err(RequestError::NotSent)?;
-    unanswered.sent(Arc::<GivenRequest>::clone(&request));
-    // It may have a time limit of its own.
-    let failed = |error: RedisError| {
-        if error.is_timeout() { RequestError::Timeout } else { RequestError::Failed(error) }
-    };
-    Ok((request.answer().await.map_err(failed), request_id(&request)))
 }
 
 /// Sends `ASKING` and the command in one piece, so that no other request gets in between. Where `ASKING` is refused, the

@@ -362,7 +362,7 @@ impl Future for PipelineTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // With one caller there is nobody to wait for.
+        // With one caller there are no others to wait for.
         if self.has_yielded || self.pipeliner.in_flight.load(Ordering::Relaxed) == 1 {
             self.send_queued(cx);
         }
