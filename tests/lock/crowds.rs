@@ -25,8 +25,8 @@ async fn a_busy_connection_that_falls_silent_is_replaced() {
         let (server, proxy, locks) = behind_a_proxy().await;
         let _held = calls(&locks, "before", 100).join_all().await;
         proxy.black_hole_existing();
-        let served = tokio::time::timeout(PATIENCE, calls(&locks, "after", count).join_all()).await;
-        for guard in served.expect("every call ends") {
+        let ended = tokio::time::timeout(PATIENCE, calls(&locks, "after", count).join_all()).await;
+        for guard in ended.expect("every call ends") {
             let guard = guard.unwrap();
             assert_eq!(server.get(guard.key()).await.as_deref(), Some(guard.token()));
         }

@@ -22,6 +22,8 @@ const SECONDS: usize = 30;
 const TTL: Duration = Duration::from_secs(1);
 /// What is looked at before and after something has happened.
 const AROUND: Duration = Duration::from_millis(100);
+/// For how long nothing happens at first.
+const CALM: Duration = Duration::from_secs(2);
 /// For how long one is stopped.
 const STOPPED: Duration = Duration::from_millis(700);
 
@@ -60,6 +62,7 @@ async fn measure(bench: Bench, flavour: Flavour) -> Seen {
     for child in &children {
         child.wait_for_line("ready").await;
     }
+    clock::sleep(bench.window(CALM)).await;
     let (mut killed, mut stopped) = (Vec::new(), Vec::new());
     for second in 0..bench.scaled(SECONDS) {
         clock::sleep(AROUND * 2).await;
@@ -110,6 +113,14 @@ impl Seen {
         waiters.map(|at| (longest(at) - ordinary) / 1_000.0 / self.round_trip).collect()
     }
 
+    /// How fast the lock goes from hold to hold between the faults, over how fast it went before the first: by the medians.
+    fn pace(&self) -> f64 {
+        let (before, since) =
+            self.holds.split_at(self.holds.partition_point(|hold| hold.start < self.killed[0]));
+        let median = |holds: &[Interval]| holds.windows(2).map(pause).collect::<Sample>().median();
+        median(before) / median(since)
+    }
+
     fn cost_of_a_stopped_one(&self) -> Sample {
         let over = nanos(STOPPED + AROUND);
         self.stopped.iter().map(|at| self.longest_pause(*at, at + over)).collect()
@@ -150,6 +161,8 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     report.counted(row, flavour, "no violation", &seen.violations.to_string(), seen.violations == 0);
     let target = "a killed waiter costs ≤ 1 round trip";
     report.timed(row, flavour, target, &killed.spread(1), killed.median() <= 1.0);
+    let (target, pace) = ("between them ≥ 0.95 of the speed before", seen.pace());
+    report.timed(row, flavour, target, &format!("{pace:.2}"), pace >= 0.95);
     let met = stopped.quantile(1.0) <= 1_010.0;
     report.timed(row, flavour, "a stopped one costs ≤ 1 s", &format!("{} ms", stopped.spread(0)), met);
 }

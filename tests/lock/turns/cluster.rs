@@ -32,8 +32,9 @@ async fn a_waiter_need_not_ask_again() {
     let held = one.lock("order:1", TTL).acquire().await.unwrap();
     let waiter = waiting(&other);
     eventually("it waits", PATIENCE, async || node.call::<i64>(&["LLEN", QUEUE]).await == 1).await;
-    // By now the holder has heard of it: over the same connection.
-    assert!(held.extend(TTL).await.is_ok());
+    // By now the holder has heard of it: over the same connection, as this key is in the same slot. A change of the lock
+    // itself would have the waiter look.
+    release(one.lock(format!("{{{KEY}}}"), TTL).acquire().await.unwrap()).await;
     sent(&proxies, QUEUE);
     let released = Instant::now();
     release(held).await;

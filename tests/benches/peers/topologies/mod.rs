@@ -10,7 +10,7 @@ use tests::sentinels::SentinelSet;
 use tests::server::RedisServer;
 
 use crate::Bench;
-use crate::contenders::{ClusterFloor, Place, Product, Replicated, Rslock};
+use crate::contenders::{ClusterFloor, Contender, OnClusterConnection, Place, Product, Replicated, Rslock};
 use crate::cycles::{Cycles, Field, Load};
 use crate::report::Report;
 use crate::runtimes::{Flavour, block_on};
@@ -54,9 +54,10 @@ enum Bound {
     Time(f64),
 }
 
-const GOALS: [Goal; 9] = [
+const GOALS: [Goal; 10] = [
     Goal { load: ONE, this: CLUSTER, over: SINGLE, bound: Bound::Speed(0.85) },
     Goal { load: MANY, this: CLUSTER, over: CLUSTER_FLOOR, bound: Bound::Speed(1.2) },
+    Goal { load: MANY, this: CLUSTER, over: OnClusterConnection::NAME, bound: Bound::Speed(1.2) },
     Goal { load: MANY, this: SENTINEL, over: PRIMARY, bound: Bound::Speed(0.97) },
     Goal { load: ONE, this: QUORUM_OF_5, over: SINGLE, bound: Bound::Time(1.6) },
     Goal { load: ONE, this: QUORUM_OF_5, over: FLOOR_OF_5, bound: Bound::Time(1.6) },
@@ -101,6 +102,7 @@ async fn measure(bench: Bench, places: Arc<Places>, load: Load) -> Vec<Cycles> {
     let (cluster, nodes) = (at(places.cluster.url()), places.cluster.nodes());
     field.add::<Product>(CLUSTER, &cluster, nodes).await;
     field.add::<ClusterFloor>(CLUSTER_FLOOR, &cluster, nodes).await;
+    field.add::<OnClusterConnection>(OnClusterConnection::NAME, &cluster, nodes).await;
 
     let five = places.quorum.servers();
     for (servers, ours, theirs) in [(&five[..3], QUORUM_OF_3, RSLOCK_OF_3), (five, QUORUM_OF_5, RSLOCK_OF_5)]
