@@ -15,7 +15,8 @@ cargo llvm-cov clean --workspace
 status=0
 tests/run.sh --no-fail-fast "$@" || status=$?
 for others in lock-runtime lock-macros; do
-    # A process that a test has killed may have left half a file.
-    cargo llvm-cov report --failure-mode all --show-missing-lines --ignore-filename-regex "/($others|tests|examples)/|/tests\.rs"
+    # A process that a test has killed may have left half a file. The tests run the command `redis-lock` from a build of
+    # their own, which is not counted.
+    cargo llvm-cov report --failure-mode all --show-missing-lines --ignore-filename-regex "/($others|tests|examples|bin)/|/tests\.rs"
 done
 exit "$status"

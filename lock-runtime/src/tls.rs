@@ -6,6 +6,11 @@ use redis::{Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, TlsCertific
 
 use crate::error::{StoreError, StoreErrorKind};
 
+/// The system's library does the work, unless another crate has switched rustls on.
+const IS_NATIVE: bool = !cfg!(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"));
+/// How the only form of a private key begins that it reads.
+const PKCS8: &[u8] = b"-----BEGIN PRIVATE KEY-----";
+
 /// The certificates for TLS, where the system's do not do. Host names are always checked.
 ///
 /// # Examples
@@ -42,7 +47,7 @@ impl Tls {
     }
 
     /// Shows the server this certificate (with those between it and its CA, if any), of which this is the private key:
-    /// both PEM.
+    /// both PEM. With the feature `tls-native` alone, the key has to be PKCS#8 (`BEGIN PRIVATE KEY`).
     #[must_use]
     pub fn client_pem(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.client = Some(ClientTlsConfig { client_cert: certificate.into(), client_key: key.into() });
@@ -68,6 +73,12 @@ impl Tls {
             }
             if !has_block(&client.client_key, "PRIVATE KEY") {
                 return Err(unusable("the client's private key"));
+            }
+            if IS_NATIVE && !client.client_key.starts_with(PKCS8) && with(Some(client.clone()), None).is_err()
+            {
+                let text = "with the feature tls-native, the client's private key of .tls(…) has to be PKCS#8 with nothing before \
+                            it: convert it with `openssl pkcs8 -topk8 -nocrypt -in KEY`";
+                return Err(StoreError::new(StoreErrorKind::Configuration, text));
             }
             with(Some(client.clone()), None)
                 .map_err(|_| unusable("the client certificate or its private key"))?;

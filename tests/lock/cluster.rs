@@ -237,6 +237,23 @@ async fn a_slot_that_is_half_moved_is_served() {
     assert_eq!(cluster.keys("*").await, Vec::<String>::new());
 }
 
+/// Promise 1: a lease is renewed at the new node while the old one still owns its slot.
+#[tokio::test]
+async fn a_lease_in_a_slot_that_is_half_moved_is_renewed() {
+    let cluster = ClusterSet::start_small().await;
+    let (from, to, ttl) = (&cluster.nodes()[0], &cluster.nodes()[1], Duration::from_secs(9));
+    let held = patient(&cluster).await.lock(key_in("r:", &(0..=5_000)), ttl).renew().acquire().await.unwrap();
+    cluster.begin_move(slot_of(held.key()), from, to).await;
+    cluster.move_keys(slot_of(held.key()), from, to).await;
+    // Only a renewal from now on can have it last for so long.
+    let until = Instant::now() + ttl;
+    eventually("it is renewed", PATIENCE, async || {
+        !held.is_lost() && Instant::now() + held.remaining() > until
+    })
+    .await;
+    assert_eq!(held.release().await, ReleaseOutcome::Released);
+}
+
 /// Promise 1, promise 11: a graceful failover of a node costs no call anything, and lets no second holder in.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_graceful_failover_is_not_noticed() {

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use lock_runtime::{Credentials, LockErrorKind, ReleaseOutcome, StoreErrorKind, Tls};
 use tests::cluster::ClusterSet;
 use tests::process::passed_alone;
-use tests::proxy::Proxy;
+use tests::proxy::{Fault, Proxy};
 use tests::sentinels::SentinelSet;
 use tests::server::RedisServer;
 use tests::stores::patient;
@@ -88,6 +88,9 @@ async fn mistakes(topology: &str, path: &str) {
         sentence("a certificate for another host", certificates(&authority), &elsewhere),
     ])
     .await;
+    for (sentence, word) in sentences.iter().zip(["certificate", "certificate", "expired", "not valid for"]) {
+        assert!(sentence.to_lowercase().contains(word), "{sentence}");
+    }
     let url = format!("redis{topology}://127.0.0.1:1{path}");
     let plain = patient().tls(certificates(&authority)).connect(&url).await.unwrap_err();
     sentences.push(plain.to_string());
@@ -247,6 +250,22 @@ mod credentials {
         let url = format!("redis://app@127.0.0.1:{}", proxy.port());
         let _locks = patient().credentials(password).connect(&url).await.unwrap();
         assert_eq!(proxy.wait_for("AUTH").await.words(), ["AUTH", "app", "secret"]);
+    }
+
+    /// Promise 9: new ones that the server does not know yet are tried again, and the connection is used meanwhile.
+    #[tokio::test]
+    async fn that_are_refused_are_tried_again() {
+        let server = RedisServer::start().await;
+        with_user(&server, "secret").await;
+        let proxy = Proxy::start(server.port());
+        proxy.every("AUTH", Fault::error("WRONGPASS invalid username-password pair or user is disabled."));
+        let credentials = Credentials::new("app", "secret").valid_for(Duration::from_millis(200));
+        let provider = move || std::future::ready(Ok::<_, &str>(credentials.clone()));
+        let locks = patient().credentials(provider).connect(&proxy.url()).await.unwrap();
+        let tries = || proxy.commands().iter().filter(|command| command.is("AUTH")).count();
+        eventually("they are tried again", PATIENCE, async || tries() >= 3).await;
+        let _guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        assert_eq!(proxy.wait_for("SET").await.connection, proxy.wait_for("AUTH").await.connection);
     }
 
     /// Promise 5: a provider whose service is down when the credentials end is asked ten times a second at most.

@@ -319,7 +319,9 @@ async fn a_refusal_that_concerns_one_caller_is_told_to_no_other() {
         proxy.next_where(|command| command.is_script_on(KEY), Fault::HoldReply);
     }
     let head = tokio::spawn(locks.lock("order:1", TTL).shared().wait(TTL).acquire());
-    behind.proxies[1].wait_for_where(|command| command.is_script_on(KEY)).await;
+    for proxy in &behind.proxies[1..] {
+        proxy.wait_for_where(|command| command.is_script_on(KEY)).await;
+    }
     let waiting = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
     tokio::task::yield_now().await;
     behind.proxies.iter().for_each(Proxy::release);
@@ -328,4 +330,21 @@ async fn a_refusal_that_concerns_one_caller_is_told_to_no_other() {
     let guard = waiting.await.unwrap().unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     all_gone(&behind.quorum).await;
+}
+
+/// Promise 3: an extension that reaches the servers after the release does not have the keys stay for longer than their hold.
+#[tokio::test]
+async fn a_late_extension_does_not_lengthen_a_hold() {
+    let behind = Behind::start(3).await;
+    let locks = behind.connect(RESPONSE_TIMEOUT).await;
+    let guard = locks.lock("order:1", TTL).hold_at_least(Duration::from_secs(5)).acquire().await.unwrap();
+    eventually("it is everywhere", PATIENCE, async || behind.quorum.count(KEY).await == 3).await;
+    let is_extension = |command: &Command| is_renewal(command, "600000");
+    for proxy in &behind.proxies {
+        proxy.every_where(is_extension, Fault::HoldRequest);
+    }
+    assert!(guard.extend(Duration::from_secs(600)).await.unwrap_err().is_unavailable());
+    guard.release().await;
+    behind.proxies.iter().for_each(Proxy::pass);
+    eventually("the hold is over", PATIENCE * 2, async || behind.quorum.count(KEY).await == 0).await;
 }

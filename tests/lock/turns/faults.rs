@@ -352,19 +352,22 @@ async fn a_grant_that_nobody_takes_is_handed_on() {
 /// Promise 10: a process that is stopped is granted the lock all the same. That costs the next one a second, and not a ttl.
 #[tokio::test]
 async fn a_waiter_that_is_stopped_costs_a_second() {
-    let three = Processes::<3>::patient().await;
-    let held = three.held().await;
-    let _stopped = three.waiter(1).await;
-    let next = three.waiter(2).await;
-    three.hears(0).await;
-    three.proxies[1].black_hole();
-    // The next one cannot take the lock before its time has been read.
-    three.proxies[2].requests(Flow::Hold);
-    release(held).await;
-    assert!(three.server.pttl(KEY).await <= 1_000);
-    three.proxies[2].pass();
-    let guard = next.await.unwrap().unwrap();
-    three.holds(&guard).await;
+    let from_release_to_grant = async || {
+        let three = Processes::<3>::patient().await;
+        let held = three.held().await;
+        let stopped = three.waiter(1).await;
+        let next = three.waiter(2).await;
+        three.hears(0).await;
+        three.proxies[1].black_hole();
+        let released = Instant::now();
+        release(held).await;
+        let _guard = next.await.unwrap().unwrap();
+        let took = released.elapsed();
+        assert!(took >= Duration::from_millis(990), "the one that is stopped has had it for {took:?}");
+        stopped.abort();
+        took
+    };
+    takes_at_most(Duration::from_millis(1_300), from_release_to_grant).await;
 }
 
 /// Promise 9: the connection on which a process waits leads nowhere, and is replaced when another of its calls notices

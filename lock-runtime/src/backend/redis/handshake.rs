@@ -330,6 +330,14 @@ impl Handshake {
         if let Some((known, _)) = text.split_once(", with args beginning with") {
             text.truncate(known.len());
         }
+        // A server that misses the client's certificate says so and hangs up. What it said may be lost with the connection.
+        if matches!(address, ConnectionAddr::TcpTls { .. })
+            && error.is_connection_dropped()
+            && !error.is_connection_refusal()
+            && !text.contains("ertificate")
+        {
+            text.push_str("; the server may want a client certificate");
+        }
         StoreError::new(kind, self.dial.without_secrets(&text)).at(address)
     }
 }
