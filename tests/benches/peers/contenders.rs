@@ -185,52 +185,6 @@ impl Contender for InBackground {
     }
 }
 
-/// The product, where each grant has to reach a replica, too.
-#[derive(Clone)]
-pub(crate) struct Replicated(Product);
-
-impl Contender for Replicated {
-    const NAME: &'static str = "this product, replicas(1)";
-
-    async fn connect(at: &Place) -> Outcome<Self> {
-        Ok(Self(Product(LockManager::builder().replicas(1).connect(&at.url).await?)))
-    }
-
-    async fn cycle(&mut self, key: &Key) -> Outcome<()> {
-        self.0.cycle(key).await
-    }
-
-    async fn hold<T: Send, B>(&mut self, key: &Key, body: B) -> Outcome<T>
-    where
-        B: Future<Output = T> + Send,
-    {
-        self.0.hold(key, body).await
-    }
-}
-
-/// The product on a Cluster, without its own routing: on the connection that the `redis` crate has for that.
-#[derive(Clone)]
-pub(crate) struct OnClusterConnection(Product);
-
-impl Contender for OnClusterConnection {
-    const NAME: &'static str = "Cluster: this product on a `ClusterConnection`";
-
-    async fn connect(at: &Place) -> Outcome<Self> {
-        Ok(Self(Product(LockManager::builder().build_on(ClusterConnection::open(at).await?))))
-    }
-
-    async fn cycle(&mut self, key: &Key) -> Outcome<()> {
-        self.0.cycle(key).await
-    }
-
-    async fn hold<T: Send, B>(&mut self, key: &Key, body: B) -> Outcome<T>
-    where
-        B: Future<Output = T> + Send,
-    {
-        self.0.hold(key, body).await
-    }
-}
-
 /// What no lock can be faster than: the two commands, on a connection of the `redis` crate and nothing else.
 #[derive(Clone)]
 pub(crate) struct Raw<C> {

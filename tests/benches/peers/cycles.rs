@@ -117,6 +117,16 @@ impl Field {
         keepers: &[RedisServer],
     ) {
         let contender = C::connect(place).await.unwrap_or_else(|error| panic!("{name}: {error}"));
+        self.enter(name, contender, keepers).await;
+    }
+
+    /// The same for one that is connected already.
+    pub(crate) async fn enter<C: Contender>(
+        &mut self,
+        name: &'static str,
+        contender: C,
+        keepers: &[RedisServer],
+    ) {
         let mut servers = Vec::new();
         for server in keepers {
             servers.push(server.connection().await);

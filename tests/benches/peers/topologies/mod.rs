@@ -3,6 +3,8 @@
 use std::slice;
 use std::sync::Arc;
 
+use lock_runtime::LockManager;
+use lock_runtime::redis::cluster_async::ClusterConnection;
 use tests::cluster::ClusterSet;
 use tests::measure::{Sample, Table};
 use tests::quorum::{QuorumSet, url_of};
@@ -10,7 +12,7 @@ use tests::sentinels::SentinelSet;
 use tests::server::RedisServer;
 
 use crate::Bench;
-use crate::contenders::{ClusterFloor, Contender, OnClusterConnection, Place, Product, Replicated, Rslock};
+use crate::contenders::{ClusterFloor, Connection as _, Place, Product, Rslock};
 use crate::cycles::{Cycles, Field, Load};
 use crate::report::Report;
 use crate::runtimes::{Flavour, block_on};
@@ -30,6 +32,7 @@ const PRIMARY: &str = "its primary, by `redis://`";
 const REPLICATED: &str = "Sentinel, `replicas(1)`";
 const CLUSTER: &str = "Cluster";
 const CLUSTER_FLOOR: &str = "Cluster: `ClusterConnection`, SET NX PX, EVALSHA";
+const WITHOUT_ROUTING: &str = "Cluster: this product on a `ClusterConnection`";
 const QUORUM_OF_3: &str = "quorum of 3";
 const QUORUM_OF_5: &str = "quorum of 5";
 const FLOOR_OF_5: &str = "quorum of 5: SET NX PX, EVALSHA to all";
@@ -57,7 +60,7 @@ enum Bound {
 const GOALS: [Goal; 10] = [
     Goal { load: ONE, this: CLUSTER, over: SINGLE, bound: Bound::Speed(0.85) },
     Goal { load: MANY, this: CLUSTER, over: CLUSTER_FLOOR, bound: Bound::Speed(1.2) },
-    Goal { load: MANY, this: CLUSTER, over: OnClusterConnection::NAME, bound: Bound::Speed(1.2) },
+    Goal { load: MANY, this: CLUSTER, over: WITHOUT_ROUTING, bound: Bound::Speed(1.2) },
     Goal { load: MANY, this: SENTINEL, over: PRIMARY, bound: Bound::Speed(0.97) },
     Goal { load: ONE, this: QUORUM_OF_5, over: SINGLE, bound: Bound::Time(1.6) },
     Goal { load: ONE, this: QUORUM_OF_5, over: FLOOR_OF_5, bound: Bound::Time(1.6) },
@@ -96,13 +99,15 @@ async fn measure(bench: Bench, places: Arc<Places>, load: Load) -> Vec<Cycles> {
     let (sentinel, primary) = (at(places.sentinel.url()), &places.sentinel.servers()[..1]);
     field.add::<Product>(SENTINEL, &sentinel, primary).await;
     field.add::<Product>(PRIMARY, &at(primary[0].url()), primary).await;
-    field.add::<Replicated>(REPLICATED, &sentinel, primary).await;
+    let replicated = LockManager::builder().replicas(1).connect(&sentinel.url).await;
+    field.enter(REPLICATED, Product(replicated.expect("the product connects")), primary).await;
 
     // The product first: from it all nodes know the script.
     let (cluster, nodes) = (at(places.cluster.url()), places.cluster.nodes());
     field.add::<Product>(CLUSTER, &cluster, nodes).await;
     field.add::<ClusterFloor>(CLUSTER_FLOOR, &cluster, nodes).await;
-    field.add::<OnClusterConnection>(OnClusterConnection::NAME, &cluster, nodes).await;
+    let connection = ClusterConnection::open(&cluster).await.expect("the nodes take connections");
+    field.enter(WITHOUT_ROUTING, Product(LockManager::builder().build_on(connection)), nodes).await;
 
     let five = places.quorum.servers();
     for (servers, ours, theirs) in [(&five[..3], QUORUM_OF_3, RSLOCK_OF_3), (five, QUORUM_OF_5, RSLOCK_OF_5)]
