@@ -30,7 +30,11 @@ pub(crate) fn print(outcome: &Outcome, page: &mut Page) -> usize {
     line("time", &format!("{took:.1} s: {CHILDREN} processes, {tasks} tasks each, {keys} keys"));
     line("faults", &format!("{}: {}", faults.sum(), kinds.join(", ")));
     line("calls", &format!("{}: {}", counts.get("calls"), calls(counts)));
-    line("grants", &format!("{}, for {} requests", counts.get("lock granted"), counts.get("requests")));
+    // Requests are counted by proxies, which not every topology has.
+    match ["lock granted", "requests"].map(|name| counts.get(name)) {
+        [grants, 0] => line("grants", &grants.to_string()),
+        [grants, requests] => line("grants", &format!("{grants}, for {requests} requests")),
+    }
     if *lock == Lock::Product {
         let [turns, handed_over] = ["turns", "turns handed over"].map(|name| counts.get(name));
         line(

@@ -28,6 +28,10 @@ pub(crate) fn any_call(worker: &mut Worker, locks: &LockManager) -> (&'static st
     if let Some(key) = worker.queues_for {
         let mut body = Body::any(worker);
         (body.ttl, body.wait) = (body.ttl.max(TURN_TTL), TURN_WAIT);
+        // After a long hold a lock is left free for a moment, and not handed over.
+        if !worker.random.one_in(8) {
+            body.length = Duration::ZERO;
+        }
         let longest = body.wait + body.length * 2;
         return ("in_turn", Box::pin(in_turn(key, body)), longest);
     }
