@@ -4,7 +4,7 @@
 #   tests/oldest.sh          builds lock-runtime with all features
 #   tests/oldest.sh test     runs the unit tests of both crates; any command of cargo, with its arguments
 #
-# Needs a nightly toolchain, which alone can choose these versions. They are chosen in a copy, so Cargo.lock stays as it is.
+# The versions are chosen in a copy, so Cargo.lock stays as it is.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -17,6 +17,7 @@ cd "$copy"
 # Without the other members, which are never published: what the tests compare with needs newer versions of the same crates.
 sed -i.bak -e 's/^members = .*/members = ["lock-macros", "lock-runtime"]/' -e '/^\[profile.dev.package.model\]/,/^$/d' Cargo.toml
 
-rustup run nightly cargo update --quiet -Z direct-minimal-versions
+# Only a nightly cargo has this option, or one that is told so.
+RUSTC_BOOTSTRAP=1 cargo update --quiet -Z direct-minimal-versions
 [ $# -gt 0 ] || set -- check -p lock-runtime
 CARGO_TARGET_DIR="$build/oldest" cargo "$@" --all-features --locked

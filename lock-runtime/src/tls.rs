@@ -7,7 +7,7 @@ use redis::{Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, TlsCertific
 use crate::error::{StoreError, StoreErrorKind};
 
 /// The system's library does the work, unless another crate has switched rustls on.
-const IS_NATIVE: bool = !cfg!(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"));
+const IS_NATIVE: bool = cfg!(not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")));
 /// How the only form of a private key begins that it reads.
 const PKCS8: &[u8] = b"-----BEGIN PRIVATE KEY-----";
 
@@ -74,17 +74,15 @@ impl Tls {
             if !has_block(&client.client_key, "PRIVATE KEY") {
                 return Err(unusable("the client's private key"));
             }
-            if IS_NATIVE && !client.client_key.starts_with(PKCS8) && with(Some(client.clone()), None).is_err()
-            {
+        }
+        let client = with(self.client.clone(), self.ca.clone()).map_err(|_| match &self.client {
+            Some(client) if IS_NATIVE && !client.client_key.starts_with(PKCS8) => {
                 let text = "with the feature tls-native, the client's private key of .tls(…) has to be PKCS#8 with nothing before \
                             it: convert it with `openssl pkcs8 -topk8 -nocrypt -in KEY`";
-                return Err(StoreError::new(StoreErrorKind::Configuration, text));
+                StoreError::new(StoreErrorKind::Configuration, text)
             }
-            with(Some(client.clone()), None)
-                .map_err(|_| unusable("the client certificate or its private key"))?;
-        }
-        let client = with(self.client.clone(), self.ca.clone());
-        let client = client.map_err(|_| unusable("a certificate"))?;
+            _ => unusable("the client certificate or its private key"),
+        })?;
         Ok(client.get_connection_info().clone())
     }
 }

@@ -1,5 +1,7 @@
 //! Hash slots: where Redis Cluster keeps a key.
 
+use std::sync::LazyLock;
+
 use crate::key::hash_tag;
 
 /// How many slots a cluster has.
@@ -16,25 +18,15 @@ pub(super) fn slot(key: &str) -> u16 {
 
 /// CRC16 of the kind XMODEM, a byte at a time.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, byte| (crc << 8) ^ REMAINDERS[usize::from((crc >> 8) ^ u16::from(*byte))])
+    let remainders = REMAINDERS.as_slice();
+    bytes.iter().fold(0, |crc, byte| (crc << 8) ^ remainders[usize::from((crc >> 8) ^ u16::from(*byte))])
 }
 
 /// The remainder of each byte.
-static REMAINDERS: [u16; 256] = {
-    let mut table = [0; 256];
-    let mut byte = 0_u16;
-    while byte < 256 {
-        let mut crc = byte << 8;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
-            bit += 1;
-        }
-        table[byte as usize] = crc;
-        byte += 1;
-    }
-    table
-};
+static REMAINDERS: LazyLock<Vec<u16>> = LazyLock::new(|| {
+    let divide = |crc: u16, _| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
+    (0..256).map(|byte| (0..8).fold(byte << 8, divide)).collect()
+});
 
 /// A key under this prefix that is in the same slot.
 pub(super) fn same_slot(prefix: &str, key: &str) -> String {
