@@ -61,8 +61,13 @@ pub(crate) async fn acquire(lease: &LeaseRef, options: &LockOptions) -> Result<L
     let ended = lease.core().outstanding().unless_closed(pin!(acquisition.run())).await;
     let outcome = ended.unwrap_or_else(|cause| Err(LockError::unavailable(lease.name(), cause)));
     acquisition.over = true;
-    match outcome.map(|()| acquisition.positions.take().zip(acquisition.entry.take())) {
-        Ok(Some((positions, entry))) => {
+    match outcome {
+        Ok(()) => {
+            let (Some(positions), Some(entry)) = (acquisition.positions.take(), acquisition.entry.take())
+            else {
+                // There is no grant without a place.
+                return Err(acquisition.busy(0, None, None));
+            };
             // Shared holders keep a turn only while they ask: the next one may come in, too.
             let positions = if lease.claim().mode == Mode::Exclusive {
                 Some(positions)
@@ -91,8 +96,6 @@ pub(crate) async fn acquire(lease: &LeaseRef, options: &LockOptions) -> Result<L
             observe::acquisition(lease, lease.granted() - acquisition.started, Acquired::Granted);
             Ok(guard)
         }
-        // There is no grant without a place.
-        Ok(None) => Err(acquisition.busy(0, None, None)),
         Err(error) => {
             let outcome = if error.is_busy() { Acquired::Busy } else { Acquired::Unavailable(&error) };
             observe::acquisition(lease, acquisition.started.elapsed(), outcome);
@@ -176,9 +179,10 @@ impl Acquisition {
     /// Has its turn, or none. With the attempt that the release before it may have made.
     fn enters(&mut self, entered: Result<Positions, (usize, Refused)>) -> Result<Option<Made>, LockError> {
         match entered {
-            Ok(mut positions) => {
+            Ok(positions) => {
+                let positions = self.positions.insert(positions);
                 positions.took_over().for_each(|lease| note_max_hold(&lease));
-                Ok(self.positions.insert(positions).first_attempt())
+                Ok(positions.first_attempt())
             }
             Err((index, Refused::Busy(holder))) => Err(self.busy(index, None, holder)),
             Err((_, Refused::Unavailable(error))) => Err(self.unavailable(error)),

@@ -77,6 +77,7 @@ pub(crate) struct PendingRelease {
 }
 
 impl PendingRelease {
+    #[inline]
     pub(crate) fn new(
         lease: LeaseRef,
         unanswered: Unanswered,
@@ -130,8 +131,8 @@ impl PendingRelease {
     /// The next caller of this process, if the lock can be handed to it.
     fn next_caller(&self) -> Option<(PositionId, Box<Successor>)> {
         let lease = &self.lease;
-        let may = lease.claim().is_plain() && lease.keep().is_zero();
-        let positions = self.positions.as_ref().filter(|positions| may && positions.has_next())?;
+        let may = || lease.claim().is_plain() && lease.keep().is_zero();
+        let positions = self.positions.as_ref().filter(|positions| positions.has_next() && may())?;
         let (position, wanted) = match lease.core().backend().hands_over(lease.claim()) {
             HandsOver::ToNone => return None,
             HandsOver::WithinProcess => positions.next(false)?,

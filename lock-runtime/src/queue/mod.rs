@@ -245,11 +245,13 @@ struct SlotRef {
 
 impl SlotRef {
     /// One step of the queue of this key.
+    #[inline]
     fn with<T>(&self, step: impl FnOnce(&mut SlotQueue<LeaseState>) -> T) -> T {
         step(&mut lock(&self.slot.queue))
     }
 
     /// A step that wakes others, once the slot is unlocked.
+    #[inline]
     fn step(&self, step: impl FnOnce(&mut SlotQueue<LeaseState>) -> Wake<LeaseState>) {
         self.with(step).notify();
     }

@@ -134,7 +134,8 @@ pub(crate) struct KeptPositions {
 pub(crate) struct Positions {
     first: Position,
     others: Vec<Position>,
-    obstacle: Mutex<Obstacle>,
+    /// None with one key: no other can be in its way. Boxed: the positions are moved often.
+    obstacle: Option<Box<Mutex<Obstacle>>>,
 }
 
 impl Positions {
@@ -151,7 +152,7 @@ impl Positions {
             return Box::pin(Self::enter_each(queue, keys, caller, wanted, since, kept)).left_future();
         };
         let only = |entered| match entered {
-            Ok(first) => Ok(Self { first, others: Vec::new(), obstacle: Mutex::default() }),
+            Ok(first) => Ok(Self { first, others: Vec::new(), obstacle: None }),
             Err(refused) => Err((0, refused)),
         };
         Position::enter(queue.slot(key), caller, wanted).map(only).right_future()
@@ -172,7 +173,8 @@ impl Positions {
         let mut come_to =
             |key| kept.next().unwrap_or_else(|| KeptPosition { slot: queue.slot(key), id: None, turn: None });
         let first = come_to(key).enter(caller, wanted).await.map_err(|refused| (0, refused))?;
-        let mut positions = Self { first, others: Vec::new(), obstacle: Mutex::new(obstacle) };
+        let obstacle = (!others.is_empty()).then(|| Box::new(Mutex::new(obstacle)));
+        let mut positions = Self { first, others: Vec::new(), obstacle };
         for (index, key) in others.iter().enumerate() {
             if caller.wait == Wait::No {
                 // It has its patience twice for a key, and once for all keys together.
@@ -181,8 +183,8 @@ impl Positions {
             let position = positions.enter_next(index + 1, come_to(key), caller).await;
             positions.others.push(position.map_err(|refused| (index + 1, refused))?);
         }
-        if !others.is_empty() {
-            lock(&positions.obstacle).restart();
+        if let Some(obstacle) = &positions.obstacle {
+            lock(obstacle).restart();
             positions.resume();
             for position in positions.each() {
                 position.slot.with(|queue| queue.note_attempt(position.standing));
@@ -208,22 +210,21 @@ impl Positions {
             self.resume();
             return entering.await;
         }
-        lock(&self.obstacle).note(index);
+        self.note_obstacle(index);
         self.asleep(entering).await
     }
 
     /// It has lost a turn, or has to wait and has none. It can come back to its positions in the queues, and keeps the turns that
     /// it has for a moment.
     pub(crate) fn leave(self) -> KeptPositions {
-        let Self { first, others, obstacle } = self;
-        let mut obstacle = *lock(&obstacle);
+        let mut obstacle = self.obstacle();
         obstacle.restart();
         let keep = |position: Position| {
             let (slot, id) = (position.slot.clone(), position.place);
             let has_turn = position.standing != Standing::Alongside && position.resume(true);
             KeptPosition { slot, id, turn: has_turn.then_some(position) }
         };
-        let positions = std::iter::once(first).chain(others).map(keep).collect();
+        let positions = std::iter::once(self.first).chain(self.others).map(keep).collect();
         KeptPositions { positions, obstacle }
     }
 
@@ -256,9 +257,18 @@ impl Positions {
         positions.filter_map(|position| position.took_over.take())
     }
 
+    fn obstacle(&self) -> Obstacle {
+        self.obstacle.as_ref().map(|obstacle| *lock(obstacle)).unwrap_or_default()
+    }
+
+    /// The key with this index is in the way.
+    fn note_obstacle(&self, index: usize) {
+        self.obstacle.iter().for_each(|obstacle| lock(obstacle).note(index));
+    }
+
     /// Whether it keeps the turn at the key with this index while it waits.
     fn keeps(&self) -> impl Fn(usize) -> bool + use<> {
-        let (obstacle, patience) = (*lock(&self.obstacle), self.first.slot.queue.patience);
+        let (obstacle, patience) = (self.obstacle(), self.first.slot.queue.patience);
         move |key| obstacle.keeps(key, patience)
     }
 
@@ -364,9 +374,7 @@ impl Positions {
     /// The store said that the key at `index` is held. With `stays`, the turns are kept while this one waits: those
     /// at the other keys for a moment.
     pub(crate) fn note_refusal(&self, index: usize, stays: bool, holder: Option<&Holder>) {
-        if !self.others.is_empty() {
-            lock(&self.obstacle).note(index);
-        }
+        self.note_obstacle(index);
         for (at, position) in self.each().enumerate() {
             if at == index || stays {
                 let (now, holder) = (Instant::now(), holder.filter(|_| at == index));

@@ -262,14 +262,15 @@ impl<L: Tenure> SlotQueue<L> {
     /// The store has granted the lock, also to one that was overtaken: a grant excludes the others, so it is the truth.
     pub(super) fn note_grant(&mut self, standing: Standing, lease: &Arc<L>) -> Wake<L> {
         self.note_answer();
+        let granted = lease.granted();
         if let Some(fairness) = &mut self.fairness {
-            fairness.note_grant(lease.granted(), lease.round_trip());
+            fairness.note_grant(granted, lease.round_trip());
         }
         let Standing::Turn(id) = standing else { return Wake::default() };
         let holding = SlotState::Holding { id, lease: Arc::downgrade(lease), ending: None };
         let unclaimed = std::mem::replace(&mut self.state, holding).take_first_attempt();
-        let refused = self.refuse_impatient(true, |queue| queue.busy(lease.granted()));
-        Wake { refused, unclaimed, ..self.wake_for_change(lease.granted()) }
+        let refused = self.refuse_impatient(true, |queue| queue.busy(granted));
+        Wake { refused, unclaimed, ..self.wake_for_change(granted) }
     }
 
     /// The holder's release is under way: callers without a `wait` may wait for it.
@@ -337,6 +338,7 @@ impl<L: Tenure> SlotQueue<L> {
     }
 
     /// The owner of the turn, or its bound, is another one.
+    #[inline]
     fn wake_for_change(&mut self, now: Instant) -> Wake<L> {
         let [first, lookout] = self.queue.note_change(now);
         Wake { first, lookout, ..Wake::default() }
