@@ -40,6 +40,11 @@ impl Moment {
         Self { at: self.at.max(other.at), awake }
     }
 
+    /// Whether time is left until then, by both clocks.
+    pub(crate) fn is_before(self, then: Self) -> bool {
+        self.at < then.at && self.awake.zip(then.awake).is_none_or(|(now, then)| now < then)
+    }
+
     /// How long it is until then: the shorter time of the two.
     pub(crate) fn left_at(self, now: Self) -> Duration {
         let (left, awake) = (self.at.saturating_duration_since(now.at), self.awake.zip(now.awake));

@@ -54,8 +54,7 @@ impl LeaseRef {
         let keys = keys
             .finish(&settings.prefix)
             .map_err(|(key, fault)| LockError::invalid_key(LockName::new(key, site), fault))?;
-        let first = Arc::clone(&keys[0]);
-        let name = || LockName::new(&*first, site);
+        let name = || LockName::new(&*keys[0], site);
         options.check(keys.len(), ttl).map_err(|fault| LockError::invalid_option(name(), fault))?;
         // Of several keys it was refused above.
         if options.fenced && !shares_slot(&keys[0]) {
@@ -67,6 +66,7 @@ impl LeaseRef {
         // The counter must not be forgotten while its lock is held.
         let fence = options.fenced.then_some(settings.fence_expiry.max(ttl));
         let claim = Claim { keys, token: token.shared(), ttl, mode: options.mode(), fence };
+        let name = || LockName::new(&*claim.keys[0], site);
         core.backend().allows(&claim).map_err(|refusal| match refusal {
             Refusal::Key(fault) => LockError::invalid_key(name(), fault),
             Refusal::Option(fault) => LockError::invalid_option(name(), fault),

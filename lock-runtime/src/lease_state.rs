@@ -31,7 +31,7 @@ mod times;
 
 pub(crate) use loss::Loss;
 pub(crate) use times::Stage;
-use times::{Renewed, Times, believed, drift};
+use times::{MANY_TTLS, Renewed, Times, believed, drift, latest};
 
 pub(crate) struct LeaseState {
     site: CallSite,
@@ -69,6 +69,7 @@ pub(crate) struct WorkPart {
 
 impl LeaseState {
     /// A lease that has not been granted yet: it counts as lost.
+    #[inline]
     pub(crate) fn new(site: CallSite, claim: Claim, token: Token, is_remote: bool) -> Self {
         let (now, ttl) = (Moment::from(Instant::now()), claim.ttl);
         Self {
@@ -196,7 +197,8 @@ impl LeaseState {
 
     fn end(&self) -> Moment {
         let times = *self.times();
-        times.may_live_until.max(times.deadline(self.claim.ttl) + drift(times.ttl))
+        let asked_for = latest(times.granted + self.claim.ttl, [times.may_live_until]);
+        asked_for.max(times.deadline(self.claim.ttl) + drift(times.ttl))
     }
 
     /// Whether the keys were certainly no longer the lease's at that time: by the word of the store, or because their time was
@@ -274,7 +276,7 @@ impl LeaseState {
         let deadline = asked + believed(self.claim.ttl);
         let round_trip = now.instant().saturating_duration_since(asked.instant());
         *self.times() = Times { round_trip, ..Times::new(now, deadline, self.claim.ttl, Stage::Held) };
-        !deadline.left_at(now).is_zero()
+        now.is_before(deadline)
     }
 
     /// Notes a grant that the store made by itself, at this moment or later, and for this time only. False when the news of it
@@ -300,7 +302,7 @@ impl LeaseState {
     /// Notes, before it is sent, that the keys are asked to live for `ttl` from now: whatever the answer, they may.
     pub(crate) fn may_live(&self, ttl: Duration) {
         let mut times = self.times();
-        times.may_live_until = times.may_live_until.max(self.now() + ttl);
+        times.may_live_until = Some(latest(self.now() + ttl, [times.may_live_until]));
     }
 
     /// Notes that a request of the acquisition has no answer. When the keys have ended, it can set them again.
@@ -419,9 +421,9 @@ impl LeaseState {
     pub(crate) fn is_still_held_is_news(&self) -> bool {
         let mut times = self.times();
         let held = Instant::now().saturating_duration_since(times.granted.instant());
-        let is_news = held >= times.long;
+        let is_news = held >= times.long.unwrap_or(self.claim.ttl.saturating_mul(MANY_TTLS));
         if is_news {
-            times.long = held.saturating_mul(2);
+            times.long = Some(held.saturating_mul(2));
         }
         is_news
     }

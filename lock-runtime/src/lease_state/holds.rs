@@ -107,8 +107,8 @@ impl LeaseState {
 
     /// Whether an extension that got no answer may let the keys live for longer than they are to stay.
     pub(crate) fn may_be_lengthened(&self) -> bool {
-        let times = *self.times();
+        let times = self.times();
         let is_in_doubt = |until: Moment| times.in_doubt_until > Some(until.instant());
-        times.hold_until.is_some_and(|until| !until.left_at(self.now()).is_zero() && is_in_doubt(until))
+        times.hold_until.is_some_and(|until| is_in_doubt(until) && self.now().is_before(until))
     }
 }

@@ -8,7 +8,7 @@ use crate::clock::Moment;
 use crate::options::RenewPolicy;
 
 /// A renewed lease whose body runs for this many ttls may hang.
-const MANY_TTLS: u32 = 10;
+pub(super) const MANY_TTLS: u32 = 10;
 
 #[derive(Clone, Copy)]
 pub(super) struct Times {
@@ -22,10 +22,10 @@ pub(super) struct Times {
     pub(super) is_short: bool,
     pub(super) renewal: Renewed,
     pub(super) was_renewed: bool,
-    /// When it has been held for so long, that is news.
-    pub(super) long: Duration,
-    /// Until when the keys can be there, whatever became of the requests that were sent.
-    pub(super) may_live_until: Moment,
+    /// When it has been held for so long, that is news again. None before the first time.
+    pub(super) long: Option<Duration>,
+    /// Until when the keys can be there, whatever became of the extensions that were sent.
+    pub(super) may_live_until: Option<Moment>,
     /// The keys stay until then, if they are still the lease's when it is released.
     pub(super) hold_until: Option<Moment>,
     /// They stay only if the call that took the lock succeeds; and what calls that have joined want of that.
@@ -71,8 +71,8 @@ impl Times {
             is_short: false,
             renewal: Renewed::No,
             was_renewed: false,
-            long: ttl.saturating_mul(MANY_TTLS),
-            may_live_until: granted + ttl,
+            long: None,
+            may_live_until: None,
             hold_until: None,
             holds_after_success: false,
             joined_hold: None,
