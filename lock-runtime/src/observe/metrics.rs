@@ -4,7 +4,7 @@
 //! The recorder is asked each time, as it may be another one.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::RwLock;
 use std::time::Duration;
 
 use metrics::{Key, KeyName, Label, Level, Metadata, Recorder, SharedString, Unit, with_recorder};
@@ -13,7 +13,8 @@ use crate::call_site::{CallSite, SiteId};
 use crate::lease_state::LeaseState;
 use crate::util::unpoisoned;
 
-static KEYS: RwLock<BTreeMap<Id, Arc<[Key]>>> = RwLock::new(BTreeMap::new());
+/// None is ever removed, so threads need not count who uses them.
+static KEYS: RwLock<BTreeMap<Id, &[Key]>> = RwLock::new(BTreeMap::new());
 static METADATA: Metadata<'static> = Metadata::new("lock_runtime", Level::INFO, Some(module_path!()));
 
 /// A metric: its name, and what it says.
@@ -133,21 +134,20 @@ impl Event {
         });
     }
 
-    fn keys(&self, site: CallSite, outcome: &'static str) -> Arc<[Key]> {
+    fn keys(&self, site: CallSite, outcome: &'static str) -> &'static [Key] {
         let id = Id::new(self, site, outcome);
-        let kept = unpoisoned(KEYS.read());
-        if let Some(keys) = kept.get(&id) {
-            return Arc::clone(keys);
-        }
-        drop(kept);
+        let kept = unpoisoned(KEYS.read()).get(&id).copied();
+        kept.unwrap_or_else(|| self.make_keys(id, site, outcome))
+    }
+
+    #[cold]
+    fn make_keys(&self, id: Id, site: CallSite, outcome: &'static str) -> &'static [Key] {
         // Each time that something is new: the recorder may have been installed only now.
         with_recorder(describe);
         let labels = labels(site, outcome);
         let names = std::iter::once(self.0.0).chain(self.1.iter().map(|(metric, _)| metric.0));
-        let keys: Arc<[Key]> = names.map(|name| Key::from_parts(name, labels.clone())).collect();
-        let mut kept = unpoisoned(KEYS.write());
-        kept.insert(id, Arc::clone(&keys));
-        keys
+        let keys: Vec<Key> = names.map(|name| Key::from_parts(name, labels.clone())).collect();
+        unpoisoned(KEYS.write()).entry(id).or_insert_with(|| keys.leak())
     }
 }
 
