@@ -31,7 +31,7 @@ impl<T> BoxedFuture<T> {
 
 /// An acquisition under way, and the span of its call. If it is dropped, that happens inside the span.
 pub(super) struct AcquiringCall {
-    acquisition: Option<BoxedFuture<Result<Level, LockError>>>,
+    acquisition: Option<BoxedFuture<Result<Arc<Level>, LockError>>>,
     span: Option<Section>,
 }
 
@@ -46,7 +46,7 @@ impl AcquiringCall {
         let note_body = reentrancy::note_body();
         let acquisition = async move {
             let guard = acquire(&asked, &options).await.map_err(note_body)?;
-            Ok(Level::outermost(asked, guard))
+            Ok(Arc::new(Level::outermost(asked, guard)))
         };
         Self::new(acquisition, span)
     }
@@ -55,7 +55,7 @@ impl AcquiringCall {
     pub(super) fn join(joinable: Joinable, asked: LeaseRef, options: LockOptions) -> Self {
         let span = Section::new(&asked, joinable.lease().token());
         let joined = async move {
-            let level = join(joinable, &asked, options).await;
+            let level = join(joinable, &asked, options).await.map(Arc::new);
             // That the work is done already is no mistake.
             level.inspect_err(|error| {
                 if !error.is_busy() {
@@ -67,14 +67,14 @@ impl AcquiringCall {
     }
 
     fn new(
-        acquisition: impl Future<Output = Result<Level, LockError>> + Send + 'static,
+        acquisition: impl Future<Output = Result<Arc<Level>, LockError>> + Send + 'static,
         span: Section,
     ) -> Self {
         Self { acquisition: Some(BoxedFuture::new(acquisition)), span: Some(span) }
     }
 
     /// The lock, and the span in which the body runs.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(Level, Section), LockError>> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(Arc<Level>, Section), LockError>> {
         let Some((acquisition, span)) = self.acquisition.as_mut().zip(self.span.as_ref()) else {
             // Ready once already.
             return Poll::Pending;

@@ -298,20 +298,22 @@ impl Phase {
         let shares_a_key = |held: &LeaseRef| Arc::ptr_eq(held.core(), lease.core()) && held.overlaps(&lease);
         let keeps = options.hold_after_ok.is_some();
         let covers = |held: &LeaseRef| held.covers(&lease) && (!keeps || held.may_be_kept_for(&lease));
-        if let Some(joinable) = reentrancy::find(|held| shares_a_key(held) && covers(held)) {
+        let mut is_held = false;
+        reentrancy::each_held(|held| is_held |= shares_a_key(held));
+        if !is_held {
+            Self::Ready(lease)
+        } else if let Some(joinable) = reentrancy::find(|held| shares_a_key(held) && covers(held)) {
             Self::Inside(joinable, lease)
-        } else if reentrancy::find(shares_a_key).is_some() {
+        } else {
             let error = LockError::reentrant(lease.name());
             observe::refused(&error);
             Self::Refused(error)
-        } else {
-            Self::Ready(lease)
         }
     }
 
-    fn holding(level: Level, span: Section) -> Self {
+    fn holding(level: Arc<Level>, span: Section) -> Self {
         let lease = level.lease().clone();
-        Self::Holding(HeldCall { level: Arc::new(level), lease, span, lost: None })
+        Self::Holding(HeldCall { level, lease, span, lost: None })
     }
 }
 

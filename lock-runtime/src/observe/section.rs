@@ -13,10 +13,14 @@ use crate::util::millis_floor;
 
 /// The span around the wait for a lock and the locked section. A subscriber that panics at it costs the span: the call goes
 /// on without it.
-pub(crate) struct Section {
+pub(crate) struct Section(Option<Box<OpenSpan>>);
+
+/// A span that a subscriber wants. Boxed: a call without one has nothing to move from step to step.
+struct OpenSpan {
     span: Span,
-    /// Since when, and the token that it shows. None without a subscriber.
-    asked: Option<(Instant, Arc<str>)>,
+    since: Instant,
+    /// The token that it shows.
+    shown: Arc<str>,
 }
 
 impl Section {
@@ -36,20 +40,19 @@ impl Section {
             )
         });
         // With the feature `log` of tracing, one that no subscriber wants still says each step to the logger. The events do that.
-        let span = span.filter(|span| !span.is_disabled()).unwrap_or_else(Span::none);
-        let asked = (!span.is_none()).then(|| (Instant::now(), token.shared()));
-        Self { span, asked }
+        let span = span.filter(|span| !span.is_disabled());
+        Self(span.map(|span| Box::new(OpenSpan { span, since: Instant::now(), shown: token.shared() })))
     }
 
     /// Notes how the acquisition ended, and that it took until now. With the token of its lease, if it has one: that may be
     /// another than was asked with.
     pub(crate) fn answered(&self, outcome: &'static str, token: Option<&Token>) {
-        if let Some((since, shown)) = &self.asked {
+        if let Some(OpenSpan { span, since, shown }) = self.0.as_deref() {
             guarded(|| {
-                self.span.record("wait_ms", millis_floor(since.elapsed()));
-                self.span.record("outcome", outcome);
+                span.record("wait_ms", millis_floor(since.elapsed()));
+                span.record("outcome", outcome);
                 if let Some(token) = token.map(Token::as_str).filter(|token| **token != **shown) {
-                    self.span.record("token", token);
+                    span.record("token", token);
                 }
             });
         }
@@ -69,12 +72,12 @@ impl Section {
                 });
             }
         }
-        let _exit = ExitSpan(&self.span, ask(|| self.span.enter()));
+        let _exit = self.0.as_ref().map(|open| ExitSpan(&open.span, ask(|| open.span.enter())));
         work()
     }
 }
 
-impl Drop for Section {
+impl Drop for OpenSpan {
     fn drop(&mut self) {
         let span = std::mem::replace(&mut self.span, Span::none());
         guarded(|| drop(span));
