@@ -79,7 +79,8 @@ impl MemoryBackend {
                     holders.expire(now);
                     let lost = holders.release(claim, keep, now);
                     if holders.holds.is_empty() {
-                        entry.remove();
+                        let empty = entry.remove();
+                        table.keep_spare(empty);
                     }
                     lost
                 }
@@ -88,7 +89,9 @@ impl MemoryBackend {
                 found = lost;
             }
         }
-        self.released.notify_waiters();
+        if std::mem::take(&mut table.is_watched) {
+            self.released.notify_waiters();
+        }
         found
     }
 
@@ -121,7 +124,9 @@ impl Backend for MemoryBackend {
             self.outage.pass().await?;
             let (mut table, now) = (self.table(), Instant::now());
             table.sweep(now);
-            table.forget(claim, ask.dead);
+            if !ask.dead.is_empty() {
+                table.forget(claim, ask.dead);
+            }
             if let Err((key, again)) = table.take(claim, now) {
                 if claim.is_plain() && claim.fence.is_none() && !ask.watch && !ask.names_holder {
                     // On a server this is a `SET`, which says no more.
@@ -129,6 +134,7 @@ impl Backend for MemoryBackend {
                 }
                 // While the table is locked, so that no release is missed.
                 let released = Arc::clone(&self.released).notified_owned();
+                table.is_watched = true;
                 let expires_in = Some(again.saturating_duration_since(now));
                 let holder = table.get(&claim.keys[key], now).and_then(|holders| holders.only_one(now));
                 let watch =

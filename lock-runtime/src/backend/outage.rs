@@ -37,7 +37,7 @@ impl Outage {
 
     /// What each request meets first.
     pub(crate) async fn pass(&self) -> Result<(), StoreError> {
-        let Disturbance { delay, patience, .. } = *lock(&self.0);
+        let Disturbance { delay, patience, mut down_until } = *lock(&self.0);
         if !delay.is_zero() {
             needs_runtime()?;
             // Kept apart, so that requests without it stay small.
@@ -46,9 +46,10 @@ impl Outage {
                 let text = format!("no answer within {} ms", patience.as_millis());
                 return Err(StoreError::new(StoreErrorKind::Timeout, text));
             }
+            // The answer is that of the moment at which it is given.
+            down_until = lock(&self.0).down_until;
         }
-        // The answer is that of the moment at which it is given.
-        let is_down = lock(&self.0).down_until.is_some_and(|until| Instant::now() < until);
+        let is_down = down_until.is_some_and(|until| Instant::now() < until);
         if is_down { Err(StoreError::new(StoreErrorKind::Connection, "the store is down")) } else { Ok(()) }
     }
 }

@@ -19,6 +19,10 @@ pub(super) struct Table {
     pub(super) fences: LiveMap<Arc<str>, (u64, Instant)>,
     /// At this size, everything that has expired is removed: a key may never be requested again.
     pub(super) sweep_at: usize,
+    /// Empty, and left by the key that was released last: the next key uses its memory.
+    spare: Holders,
+    /// Whether a caller has begun to wait since the last release.
+    pub(super) is_watched: bool,
 }
 
 /// The holders of one key: one exclusive holder, or any number of shares.
@@ -50,6 +54,8 @@ impl Hold {
 }
 
 const FIRST_SWEEP: usize = 64;
+/// Room for more holds is not kept: a burst of readers must not leave it behind.
+const SPARE_HOLDS: usize = 4;
 
 impl Holders {
     pub(super) fn expire(&mut self, now: Instant) {
@@ -145,9 +151,16 @@ impl Table {
         Some(&mut holders.holds[index].1)
     }
 
+    /// Keeps the memory of a key that has no holders left.
+    pub(super) fn keep_spare(&mut self, empty: Holders) {
+        if empty.holds.capacity() <= SPARE_HOLDS {
+            self.spare = empty;
+        }
+    }
+
     /// Forgets the holds of acquisitions that have no holder.
     pub(super) fn forget(&mut self, claim: &Claim, dead: &[Arc<str>]) {
-        for key in claim.keys.iter().filter(|_| !dead.is_empty()) {
+        for key in &claim.keys {
             if let Some(holders) = self.live.get_mut(key) {
                 holders.holds.retain(|(token, _)| !dead.contains(token));
             }
@@ -159,7 +172,7 @@ impl Table {
     pub(super) fn take(&mut self, claim: &Claim, now: Instant) -> Result<(), (usize, Instant)> {
         // One key is looked up once.
         if let [key] = &*claim.keys {
-            let holders = self.live.entry(Arc::clone(key)).or_default();
+            let holders = self.live.entry(Arc::clone(key)).or_insert_with(|| std::mem::take(&mut self.spare));
             holders.expire(now);
             if let Some(again) = holders.retry_at(claim, now) {
                 return Err((0, again));
