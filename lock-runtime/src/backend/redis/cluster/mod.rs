@@ -343,7 +343,7 @@ impl Cluster {
 
 /// Refuses keys of several slots: they cannot be taken in one step.
 pub(super) fn allows(claim: &Claim) -> Result<(), Refusal> {
-    let first = &claim.keys[0];
+    let [first, _, ..] = &*claim.keys else { return Ok(()) };
     let expected = slot(first);
     match claim.keys.iter().map(|key| (key, slot(key))).find(|(_, slot)| *slot != expected) {
         None => Ok(()),
