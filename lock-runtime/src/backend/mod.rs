@@ -478,6 +478,13 @@ impl Unanswered {
         ticket.into_iter().chain(requests.earlier.iter().chain(&requests.latest).cloned()).collect()
     }
 
+    /// How many [`requests`](Self::requests) there are.
+    pub(crate) fn count(&self) -> usize {
+        let requests = lock(&self.0);
+        let has_ticket = requests.ticket.as_ref().is_some_and(|ticket| !ticket.is_over());
+        usize::from(has_ticket) + requests.earlier.len() + usize::from(requests.latest.is_some())
+    }
+
     /// What was asked of several servers.
     pub(crate) fn several(&self) -> Option<Arc<dyn Several>> {
         lock(&self.0).several.clone()

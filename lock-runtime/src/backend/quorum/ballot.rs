@@ -18,7 +18,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all, select};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::voters::{Debt, Voter, Voters};
@@ -245,14 +245,16 @@ impl Ballot {
 
     /// Waits for the turn at this server.
     async fn turn(self: &Arc<Self>, server: usize) -> ServerTurn {
-        if let Ok(permit) = self.parts[server].turn.acquire().await {
-            permit.forget();
-        }
+        self.parts[server].turn.acquire().await.map(SemaphorePermit::forget).ok();
         ServerTurn { ballot: Arc::clone(self), server }
     }
 
     /// The same, for as long as an answer may take.
     async fn turn_in_time(self: &Arc<Self>, server: usize) -> Result<ServerTurn, StoreError> {
+        // Mostly it is free, and needs no timer. It is never free while another waits for it.
+        if self.parts[server].turn.try_acquire().map(SemaphorePermit::forget).is_ok() {
+            return Ok(ServerTurn { ballot: Arc::clone(self), server });
+        }
         timeout(self.ballots.voters.response_timeout(), self.turn(server))
             .await
             .map_err(|_| StoreError::unasked("an earlier request of this acquisition has no answer"))
@@ -278,10 +280,10 @@ impl Ballot {
     /// then, because the runtime stood still.
     async fn acquire(&self, server: usize, claim: &Claim, ask: Ask<'_>) -> Result<Attempt, StoreError> {
         let part = &self.parts[server];
-        let earlier = part.asked.requests().len();
+        let earlier = part.asked.count();
         let mut attempt = self.ballots.voters.get(server).backend.acquire(claim, ask, &part.asked);
         let answer = poll_fn(|cx| {
-            if self.open.is_closed() && part.asked.requests().len() <= earlier {
+            if self.open.is_closed() && part.asked.count() <= earlier {
                 return Poll::Ready(Err(StoreError::unasked("the lock is not wanted any more")));
             }
             attempt.as_mut().poll(cx)

@@ -80,9 +80,8 @@ impl Quorum {
         decided: impl Fn(&VoterAnswers<T>) -> bool,
     ) -> Result<(VoterAnswers<T>, Rest<T>), StoreError> {
         needs_runtime()?;
-        let voters = self.voters.iter().enumerate();
-        let questions = voters.map(|(server, voter)| make(server, Arc::clone(&voter.backend))).collect();
-        Ok(self.voters.ask(None, questions, decided).await)
+        let question = |server| make(server, Arc::clone(&self.voters.get(server).backend));
+        Ok(self.voters.ask(None, question, decided).await)
     }
 
     /// What a majority says; none while it says nothing.
@@ -298,8 +297,7 @@ impl Backend for Quorum {
             let ballot = late.several_as(|| Ballot::held(&self.ballots, claim));
             ballot.ends();
             let kept_until = Instant::now() + keep;
-            let release =
-                |server| -> Question<Released> { Box::pin(Arc::clone(&ballot).release(server, kept_until)) };
+            let release = |server| Arc::clone(&ballot).release(server, kept_until);
             let is_done = |released: &Released| match released {
                 Released::Done => Some(true),
                 Released::Expired | Released::HeldByOther(_) => Some(false),
@@ -307,8 +305,7 @@ impl Backend for Quorum {
                 Released::Unclear(_) => None,
             };
             let decided = |answers: &VoterAnswers<Released>| self.verdict(answers, is_done).is_some();
-            let questions = (0..self.voters.len()).map(release).collect();
-            let (mut answers, mut rest) = self.voters.ask(None, questions, decided).await;
+            let (mut answers, mut rest) = self.voters.ask(None, release, decided).await;
             self.voters.ask_more(&mut answers, &mut rest).await;
             rest.go_on();
             match self.verdict(&answers, is_done) {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::ballot::{Ballot, VoterAnswer};
 use super::tally::{any_of, count, count_errors, errors_differ, failure};
-use super::voters::{Question, Rest, VoterAnswers, Voters, in_background};
+use super::voters::{Rest, VoterAnswers, Voters, in_background};
 use crate::backend::{Ask, Attempt, BoxFuture, Watch};
 use crate::error::StoreError;
 use crate::holder::Holder;
@@ -54,9 +54,9 @@ pub(super) async fn vote(
     ask: Ask<'_>,
     lead: Option<usize>,
 ) -> Vote {
-    let question = |server| -> Question<VoterAnswer> {
+    let question = |server| {
         let ask_server = Ask { watch: ask.watch, names_holder: ask.names_holder, ..Ask::default() };
-        Box::pin(Arc::clone(ballot).ask(server, ask_server, ask.dead.to_vec()))
+        Arc::clone(ballot).ask(server, ask_server, ask.dead.to_vec())
     };
     let majority = voters.majority();
     let is_refused_by_lead = |answers: &VoterAnswers<VoterAnswer>| {
@@ -73,8 +73,7 @@ pub(super) async fn vote(
             || is_hopeless && (answered >= majority || errors >= majority && is_clear)
             || is_refused_by_lead(answers)
     };
-    let questions = (0..voters.len()).map(question).collect();
-    let (mut answers, mut rest) = voters.ask(lead, questions, decided).await;
+    let (mut answers, mut rest) = voters.ask(lead, question, decided).await;
     if count(&answers, VoterAnswer::is_granted) >= majority {
         ballot.wins();
         rest.go_on();

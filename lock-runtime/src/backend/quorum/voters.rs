@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -196,16 +196,17 @@ impl Voters {
     }
 
     /// Asks all servers at once, or the `lead` before the others, until it is `decided`; with what is still out then.
-    pub(super) async fn ask<T: Send + 'static>(
+    pub(super) async fn ask<T: Send + 'static, F: Future<Output = Result<T, StoreError>> + Send + 'static>(
         self: &Arc<Self>,
         lead: Option<usize>,
-        questions: Vec<Question<T>>,
+        question: impl Fn(usize) -> F,
         decided: impl Fn(&VoterAnswers<T>) -> bool,
     ) -> (VoterAnswers<T>, Rest<T>) {
         let mut answers: VoterAnswers<T> = self.servers.iter().map(|_| None).collect();
-        let mut waves = self.waves(lead, questions);
+        let mut waves = self.waves(lead, question);
         let mut out = FuturesUnordered::new();
-        let (mut began, mut next_wave) = (Instant::now(), Instant::now());
+        let mut began = Instant::now();
+        let mut next_wave = began;
         loop {
             if out.is_empty() || !waves.is_empty() && Instant::now() >= next_wave {
                 let Some(wave) = waves.pop() else { break };
@@ -247,24 +248,22 @@ impl Voters {
     }
 
     /// Who is asked first is last.
-    fn waves<T: Send + 'static>(
+    fn waves<T: Send + 'static, F: Future<Output = Result<T, StoreError>> + Send + 'static>(
         self: &Arc<Self>,
         lead: Option<usize>,
-        questions: Vec<Question<T>>,
+        question: impl Fn(usize) -> F,
     ) -> Vec<Vec<Put<T>>> {
         let (mut first, mut now, mut if_needed) = (Vec::new(), Vec::new(), Vec::new());
-        for (server, question) in questions.into_iter().enumerate() {
-            let voter = &self.servers[server];
+        for (server, voter) in self.servers.iter().enumerate() {
             let is_suspected = voter.is_suspected();
             let is_tried = is_suspected && voter.is_tried.swap(true, Ordering::AcqRel);
             let trial = (is_suspected && !is_tried).then(|| Trial { voters: Arc::clone(self), server });
             let voters = Arc::clone(self);
-            let put: Put<T> = Box::pin(async move {
+            let put: Put<T> = Box::pin(question(server).map(move |answer| {
                 let _trial = trial;
-                let answer = question.await;
                 voters.servers[server].note(&answer);
                 (server, answer)
-            });
+            }));
             let wave = match () {
                 () if lead == Some(server) => &mut first,
                 () if is_tried => &mut if_needed,

@@ -131,7 +131,7 @@ impl RedisBackend {
             // Another type than a string: not our key. Readers may have it since an earlier sending has released it.
             Err(Failure::Reply(error)) if is_wrong_type(&error) => {
                 // This one is among them: a script may fail half-way.
-                let is_clear = unanswered.requests().len() <= 1 && !self.asker.source.may_resend();
+                let is_clear = unanswered.count() <= 1 && !self.asker.source.may_resend();
                 let found = Released::HeldByOther(None);
                 return Ok(if is_clear { found } else { found.after_resending() });
             }
