@@ -54,6 +54,21 @@ impl<'a> Nearness<'a> {
 }
 
 impl<'a> Hunt<'a> {
+    /// A mutant is open again if the test that caught it passes now, or is not there any more.
+    pub(crate) fn confirm(&self) -> Result<()> {
+        let (known, left) = (self.journal.read()?, Mutex::new(self.mutants.iter()));
+        side_by_side(|| {
+            let Some(mutant) = left.lock().unwrap().next() else { return Ok(false) };
+            if let Some((Outcome::Failed | Outcome::Endless, name)) = known.settled.get(&mutant.id) {
+                let test = self.tests.iter().find(|test| test.name == *name);
+                if test.map_or(Ok(true), |test| test.passes_soon(mutant.id))? {
+                    self.journal.add(mutant.id, Outcome::Passed, name)?;
+                }
+            }
+            Ok(true)
+        })
+    }
+
     pub(crate) fn run(&self, is_wanted: impl Fn(&Mutant) -> bool, end: Instant) -> Result<()> {
         let state = Mutex::new(self.begin(is_wanted)?);
         side_by_side(|| {

@@ -59,6 +59,9 @@ impl Journal {
             let outcome = match outcome {
                 "Passed" => {
                     known.passed.entry(id.parse()?).or_default().insert(test.to_owned());
+                    if known.settled.get(&id.parse()?).is_some_and(|(_, by)| by == test) {
+                        known.settled.remove(&id.parse()?);
+                    }
                     continue;
                 }
                 "Unviable" => Outcome::Unviable,

@@ -40,6 +40,9 @@ struct Arguments {
     /// Only the tests with this text in their name, also where they have passed before: for tests that were changed
     #[arg(long)]
     test: Vec<String>,
+    /// First run each caught mutant again with the test that caught it: for code that was changed
+    #[arg(long, conflicts_with = "test")]
+    confirm: bool,
     /// Try no more mutants after so long; the next run goes on
     #[arg(long, default_value_t = 600)]
     minutes: u64,
@@ -59,8 +62,11 @@ fn main() -> Result<ExitCode> {
     if arguments.minutes > 0 {
         let are_changed = !arguments.test.is_empty();
         let tests = test::survey(&built.programs, |name| is_chosen(name, &arguments.test), are_changed)?;
-        let end = Instant::now() + Duration::from_secs(60 * arguments.minutes);
         let hunt = hunt::Hunt { mutants: &built.mutants, tests: &tests, journal: &journal, are_changed };
+        if arguments.confirm {
+            hunt.confirm()?;
+        }
+        let end = Instant::now() + Duration::from_secs(60 * arguments.minutes);
         hunt.run(|mutant| are_changed || reasons.kind_of(mutant).is_none(), end)?;
     }
 

@@ -3,13 +3,14 @@
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid};
 
 use crate::compile::Program;
 use crate::journal::Outcome;
@@ -17,6 +18,9 @@ use crate::list::Id;
 
 /// Tests of the repository's texts and of the harness.
 const NOT_OF_THE_CRATES: [&str; 4] = ["harness_works::", "promises::", "readme::", "structure::"];
+
+/// Tests that take more seconds of processor time are left out.
+const MOST_COSTLY: f64 = 6.0;
 
 /// In seconds.
 #[derive(Clone, Copy)]
@@ -36,13 +40,19 @@ pub(crate) struct Test<'a> {
 impl Test<'_> {
     /// A test has to fail twice: on a busy machine, once can be chance.
     pub(crate) fn against(&self, mutant: Id) -> Result<Outcome> {
-        let run = |patience| {
-            let Time { wall, processor } = self.takes;
-            let limit = Time { wall: 3.0 * wall + patience, processor: 4.0 * processor + patience / 8.0 };
-            run(self.program, &self.name, ("MUTANT", mutant.to_string().as_ref()), limit).map(|ran| ran.0)
-        };
         // The second time for longer than the harness waits for anything.
-        if run(3.0)? == Outcome::Passed { Ok(Outcome::Passed) } else { run(15.0) }
+        if self.passes_soon(mutant)? { Ok(Outcome::Passed) } else { self.with(mutant, 15.0) }
+    }
+
+    pub(crate) fn passes_soon(&self, mutant: Id) -> Result<bool> {
+        Ok(self.with(mutant, 3.0)? == Outcome::Passed)
+    }
+
+    /// It may take a few times as long as without a mutant, and `patience` seconds more.
+    fn with(&self, mutant: Id, patience: f64) -> Result<Outcome> {
+        let Time { wall, processor } = self.takes;
+        let limit = Time { wall: 3.0 * wall + patience, processor: 4.0 * processor + patience / 8.0 };
+        Ok(run(self.program, &self.name, ("MUTANT", mutant.to_string().as_ref()), limit)?.0)
     }
 }
 
@@ -64,7 +74,7 @@ pub(crate) fn survey(
     side_by_side(|| {
         let Some((program, name)) = left.lock().unwrap().pop() else { return Ok(false) };
         let test = surveyed(program, name, again)?;
-        tests.lock().unwrap().extend(test);
+        tests.lock().unwrap().extend(test.filter(|test| test.takes.processor <= MOST_COSTLY));
         Ok(true)
     })?;
     Ok(tests.into_inner().unwrap())
@@ -133,6 +143,19 @@ fn command(program: &Program, seconds: f64) -> Result<Command> {
     Ok(command)
 }
 
+/// Also those that have left the group of their test. They have inherited its folder.
+fn kill_descendants(folder: &Path) -> Result<()> {
+    let inherited = format!("TMPDIR={}\0", folder.display());
+    for process in fs::read_dir("/proc")?.flatten() {
+        if let Some(pid) = process.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
+            && fs::read_to_string(process.path().join("environ")).is_ok_and(|all| all.contains(&inherited))
+        {
+            kill_process(pid, Signal::KILL).ok();
+        }
+    }
+    Ok(())
+}
+
 fn run(program: &Program, name: &str, variable: (&str, &OsStr), limit: Time) -> Result<(Outcome, Time)> {
     wait_for_room()?;
     let folder = tempfile::tempdir()?;
@@ -161,5 +184,8 @@ fn run(program: &Program, name: &str, variable: (&str, &OsStr), limit: Time) -> 
         ended if ended.signal() == Some(Signal::KILL.as_raw()) => Outcome::Endless,
         _ => Outcome::Failed,
     };
+    if outcome != Outcome::Passed {
+        kill_descendants(folder.path())?;
+    }
     Ok((outcome, Time { wall: began.elapsed().as_secs_f64(), processor: ticks / 100.0 }))
 }
