@@ -18,7 +18,7 @@ use tests::page::Page;
 
 /// What was counted last: with rustc 1.95 on x86-64 and glibc 2.36, the feature `metrics` on and no recorder installed.
 const RECORDED: [(Cycle, u64); 3] =
-    [(Cycle::Wait, 12_926), (Cycle::Background, 12_320), (Cycle::ByHand, 10_392)];
+    [(Cycle::Wait, 11_961), (Cycle::Background, 11_308), (Cycle::ByHand, 9_715)];
 /// Enough for the counts not to depend on how the tables of the store happen to grow.
 const CYCLES: u64 = 10_000;
 /// Start-up and the first growth of everything.
