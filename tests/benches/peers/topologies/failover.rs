@@ -73,16 +73,17 @@ async fn call(url: String, news: watch::Sender<Option<Cycle>>) {
 }
 
 async fn sentinel(flavour: Flavour) -> Failovers {
-    let set = SentinelSet::start().await;
-    let (mut caller, mut failovers) = (Caller::start(flavour, set.url()), Failovers::default());
+    let mut failovers = Failovers::default();
     for _ in 0..ROUNDS {
+        // New ones each time: right after a failover, Sentinels may not get through the next.
+        let set = SentinelSet::start().await;
+        let mut caller = Caller::start(flavour, set.url());
         let old = set.primary().await;
         caller.granted_after(Instant::now()).await;
         old.kill().await;
         let killed = Instant::now();
         let (granted, (_, promoted)) = tokio::join!(caller.granted_after(killed), set.promoted(old));
         failovers.push(killed, promoted, granted);
-        old.restart().await;
     }
     failovers
 }
