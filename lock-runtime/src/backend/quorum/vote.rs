@@ -40,7 +40,6 @@ pub(super) enum Vote {
 #[derive(Default)]
 struct VoteRefusals {
     key: Option<usize>,
-    count: usize,
     expiries: Vec<Duration>,
     holders: Vec<Holder>,
     /// Each with its server.
@@ -99,10 +98,6 @@ pub(super) async fn vote(
         contest.refused_by_lead = None;
         contest.splits = if grants > 0 { contest.splits + 1 } else { 0 };
         let pause = random_pause(voters, ballot, contest.splits);
-        if refusals.count + voters.len() - answered < majority {
-            // No caller has it: several were asking at the same time.
-            return Watch { expires_in: Some(pause), ..Watch::default() };
-        }
         refusals.of_several(voters.lead(&ballot.claim.keys[0]), majority - grants, pause)
     });
     Vote::Lost { is_split: grants > 0, by_lead, key, watch }
@@ -170,7 +165,6 @@ async fn take_back(
 impl VoteRefusals {
     fn add(&mut self, server: usize, key: usize, watch: Watch) {
         self.key.get_or_insert(key);
-        self.count += 1;
         self.expiries.extend(watch.expires_in);
         self.holders.extend(watch.holder.map(|holder| *holder));
         self.changes.extend(watch.changed.map(|changed| (server, changed)));

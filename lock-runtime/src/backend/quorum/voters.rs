@@ -6,6 +6,9 @@
 //! A server that has not answered is *suspected* until it answers again. One question at a time is put to it all the same,
 //! and no caller waits for that. The others are only put to it when the outcome depends on it. So a dead or silent minority
 //! costs nothing after the first call, and a server that is back has its vote at the next one.
+//!
+//! After a decision the rest is often awaited for a moment. A server that lets that pass is *slow* until it answers in such a
+//! time again. It is asked like the others, and is not awaited after a decision.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,6 +41,7 @@ pub(super) struct Voter {
     is_suspected: AtomicBool,
     /// A question is on its way to it although it is suspected.
     is_tried: AtomicBool,
+    is_slow: AtomicBool,
     answers_again: Notify,
     cleaning: Semaphore,
 }
@@ -48,6 +52,7 @@ impl Voter {
             backend,
             is_suspected: AtomicBool::new(false),
             is_tried: AtomicBool::new(false),
+            is_slow: AtomicBool::new(false),
             answers_again: Notify::new(),
             cleaning: Semaphore::new(CLEANING),
         }
@@ -55,6 +60,10 @@ impl Voter {
 
     fn is_suspected(&self) -> bool {
         self.is_suspected.load(Ordering::Acquire)
+    }
+
+    fn is_slow(&self) -> bool {
+        self.is_slow.load(Ordering::Relaxed)
     }
 
     pub(super) fn note<T>(&self, answer: &Result<T, StoreError>) {
@@ -240,9 +249,11 @@ impl Voters {
         rest: &mut Rest<T>,
     ) {
         let until = Instant::now() + self.soon();
-        while self.waits_for_others(answers)
-            && let Ok(Some((server, answer))) = timeout_at(until, rest.next()).await
-        {
+        while self.awaited(answers).any(|voter| !voter.is_slow()) {
+            let Ok(next) = timeout_at(until, rest.next()).await else {
+                return self.awaited(answers).for_each(|voter| voter.is_slow.store(true, Ordering::Relaxed));
+            };
+            let Some((server, answer)) = next else { return };
             answers[server] = Some(answer);
         }
     }
@@ -258,10 +269,14 @@ impl Voters {
             let is_suspected = voter.is_suspected();
             let is_tried = is_suspected && voter.is_tried.swap(true, Ordering::AcqRel);
             let trial = (is_suspected && !is_tried).then(|| Trial { voters: Arc::clone(self), server });
+            let asked_while_slow = voter.is_slow().then(Instant::now);
             let voters = Arc::clone(self);
             let put: Put<T> = Box::pin(question(server).map(move |answer| {
                 let _trial = trial;
                 voters.servers[server].note(&answer);
+                if asked_while_slow.is_some_and(|asked| asked.elapsed() <= voters.soon()) {
+                    voters.servers[server].is_slow.store(false, Ordering::Relaxed);
+                }
                 (server, answer)
             }));
             let wave = match () {
@@ -287,8 +302,12 @@ impl Voters {
 
     /// Whether a server that is not suspected is out.
     pub(super) fn waits_for_others<T>(&self, answers: &VoterAnswers<T>) -> bool {
-        let mut each = self.servers.iter().zip(answers);
-        each.any(|(voter, answer)| answer.is_none() && !voter.is_suspected())
+        self.awaited(answers).next().is_some()
+    }
+
+    fn awaited<T>(&self, answers: &VoterAnswers<T>) -> impl Iterator<Item = &Voter> {
+        let each = self.servers.iter().zip(answers);
+        each.filter(|(voter, answer)| answer.is_none() && !voter.is_suspected()).map(|(voter, _)| voter)
     }
 
     fn note_round_trip(&self, took: Duration) {
