@@ -111,6 +111,7 @@ mod tests {
         assert_eq!(distance("ttl", "ttl"), 0);
         assert_eq!(distance("tll", "ttl"), 1);
         assert_eq!(distance("oder_id", "order_id"), 1);
+        assert_eq!(distance("ordder_id", "order_id"), 1);
         assert_eq!(distance("order_di", "order_id"), 1);
         assert_eq!(distance("kitten", "sitting"), 3);
         assert_eq!(distance("ab", "bc"), 2);

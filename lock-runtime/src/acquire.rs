@@ -13,6 +13,8 @@
 //! caller is let in.
 
 mod head;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -37,15 +37,15 @@ impl CallSite {
         Self { template: "(by hand)", function: FunctionName::Caller(caller), at: caller }
     }
 
-    pub(crate) const fn template(&self) -> &'static str {
+    pub(crate) fn template(&self) -> &'static str {
         self.template
     }
 
-    pub(crate) const fn function(&self) -> FunctionName {
+    pub(crate) fn function(&self) -> FunctionName {
         self.function
     }
 
-    pub(crate) const fn at(&self) -> &'static Location<'static> {
+    pub(crate) fn at(&self) -> &'static Location<'static> {
         self.at
     }
 
@@ -139,5 +139,10 @@ mod tests {
         let module = module_path!();
         assert_eq!(Orders.pay(), format!("{module}::Orders::pay"));
         assert_eq!(Pay::pay(&Orders), format!("<{module}::Orders as {module}::Pay>::pay"));
+    }
+
+    #[test]
+    fn a_site_is_shown_by_its_function_and_its_template() {
+        assert_eq!(format!("{:?}", CallSite::new("order:<id>", "shop::pay")), "shop::pay (\"order:<id>\")");
     }
 }

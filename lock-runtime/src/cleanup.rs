@@ -172,8 +172,14 @@ impl Job for KeptKeys {
 
 #[cfg(test)]
 mod tests {
+    use std::future::{pending, ready};
+    use std::sync::mpsc;
+
     use super::*;
-    use crate::backend::tests::Refusing;
+    use crate::acquire::tests::{Reply, Scripted};
+    use crate::backend::Settled;
+    use crate::backend::tests::{RESPONSE_TIMEOUT, Refusing};
+    use crate::util::lock;
 
     const TTL: Duration = Duration::from_secs(30);
 
@@ -207,5 +213,113 @@ mod tests {
         kept.work(&outstanding).await;
         assert!((40..=50).contains(&server.requests()), "{}", server.requests());
         assert!(server.busiest_second() <= 10);
+    }
+
+    /// A request whose path says this, or stays silent.
+    struct Path(Option<Settled>);
+
+    impl SentRequest for Path {
+        fn settle<'a>(&'a self, _: &'a Claim, _: Duration) -> BoxFuture<'a, Settled> {
+            match self.0 {
+                Some(settled) => Box::pin(ready(settled)),
+                None => Box::pin(pending()),
+            }
+        }
+    }
+
+    fn clean_up(replies: &[Reply], path: Option<Settled>) -> (Arc<Scripted>, CleanUp) {
+        let (store, core) = Scripted::start(replies);
+        let clean_up = CleanUp {
+            lease: Refusing::another_lease(&core, TTL),
+            requests: vec![Arc::new(Path(path))],
+            several: None,
+            was_granted: false,
+            has_waited: false,
+            holds_up_shutdown: true,
+        };
+        (store, clean_up)
+    }
+
+    /// Promise 3, promise 5: a place in a queue needs an undo of its own, and one request sets the key only once.
+    #[tokio::test(start_paused = true)]
+    async fn no_more_is_undone_than_can_be_left() {
+        for (path, has_waited, undos) in
+            [(Settled::Undone, false, 0), (Settled::Undone, true, 1), (Settled::ConnectionEnded, false, 1)]
+        {
+            let (store, mut job) = clean_up(&[], Some(path));
+            job.has_waited = has_waited;
+            let outstanding = job.enter();
+            job.work(&outstanding).await;
+            assert_eq!(lock(&store.undone).len(), undos, "{path:?}, {has_waited}");
+        }
+    }
+
+    /// Promise 3: soon, and for as long as the request can leave a key. A shutdown does not wait for all of that.
+    #[tokio::test(start_paused = true)]
+    async fn a_request_on_a_silent_path_is_undone_on_another() {
+        let (store, mut job) = clean_up(&[Reply::Gone; 100], None);
+        let outstanding = job.enter();
+        job.work(&outstanding).await;
+        let undone = lock(&store.undone);
+        assert!(undone[0].0 < RESPONSE_TIMEOUT / 2, "{undone:?}");
+        assert_eq!(undone.last().unwrap().0, RESPONSE_TIMEOUT + TTL);
+        assert!(job.lease.core().outstanding().list().is_empty());
+    }
+
+    /// Promise 1.
+    #[tokio::test(start_paused = true)]
+    async fn an_undo_leaves_a_kept_key_its_time() {
+        let (store, mut job) = clean_up(&[], Some(Settled::Answered));
+        job.lease.note_holds(Some(TTL), false);
+        let outstanding = job.enter();
+        job.work(&outstanding).await;
+        assert_eq!(*lock(&store.undone), [(Duration::ZERO, TTL)]);
+    }
+
+    /// Requests that say, when they are settled, whether a shutdown would wait for that.
+    struct Late(LeaseRef, mpsc::Sender<bool>);
+
+    impl Late {
+        fn report(&self) {
+            self.1.send(!self.0.core().outstanding().list().is_empty()).unwrap();
+        }
+    }
+
+    impl SentRequest for Late {
+        fn settle<'a>(&'a self, _: &'a Claim, _: Duration) -> BoxFuture<'a, Settled> {
+            self.report();
+            Box::pin(ready(Settled::Undone))
+        }
+    }
+
+    impl Several for Late {
+        fn is_over(&self) -> bool {
+            false
+        }
+
+        fn settle(self: Arc<Self>, _: Duration, _: Instant, _: &(dyn Fn() + Sync)) -> BoxFuture<'_, ()> {
+            self.report();
+            Box::pin(ready(()))
+        }
+    }
+
+    /// Promise 3, promise 5.
+    #[tokio::test(start_paused = true)]
+    async fn after_a_release_a_shutdown_waits_only_for_servers_that_may_still_have_the_key() {
+        for (are_several, held, waits) in [(false, TTL / 2, false), (true, TTL / 2, true), (true, TTL, false)]
+        {
+            let (lease, unanswered) = (Arc::<Refusing>::default().lease(TTL), Unanswered::default());
+            let (report, reported) = mpsc::channel();
+            let late = Arc::new(Late(lease.clone(), report));
+            if are_several {
+                unanswered.several_as(|| late);
+            } else {
+                unanswered.sent(late);
+            }
+            sleep(held).await;
+            late_requests(lease, &unanswered);
+            drop(unanswered);
+            assert_eq!(reported.recv(), Ok(waits), "{are_several}, {held:?}");
+        }
     }
 }

@@ -222,3 +222,44 @@ impl Drop for Core {
         self.schedule.close();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::backend::tests::Refusing;
+
+    const TTL: Duration = Duration::from_secs(30);
+
+    /// Promise 10: what a queue of the store grants has to be extended at once.
+    #[tokio::test(start_paused = true)]
+    async fn the_thread_connects_every_ten_seconds_while_turns_are_waited_for() {
+        let server = Arc::<Refusing>::default();
+        let lease = server.lease(TTL);
+        let core = lease.core();
+        core.note_waiter(&lease, false);
+        assert!(!core.worker().is_up(), "other waiters need no thread");
+        for (seconds, connections) in [(0, 1), (9, 1), (1, 2), (1, 2)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            core.note_waiter(&lease, true);
+            assert!(core.worker().is_up() && matches!(core.worker().start(), Started::Already));
+            // The thread begins its tasks in their order.
+            let (signal, begun) = tokio::sync::oneshot::channel();
+            core.worker().run(Box::pin(async move { signal.send(()).unwrap() }));
+            begun.await.unwrap();
+            assert_eq!(server.requests(), connections);
+        }
+    }
+
+    /// Promise 5.
+    #[test]
+    fn the_background_has_a_limited_number_of_requests_under_way() {
+        let lease = Arc::<Refusing>::default().lease(TTL);
+        let ask = || lease.core().request_permit().now_or_never();
+        let mut under_way: Vec<_> = (0..MAX_IN_FLIGHT * 2).filter_map(|_| ask()).collect();
+        assert_eq!(under_way.len(), MAX_IN_FLIGHT);
+        under_way.pop();
+        assert!(ask().is_some());
+    }
+}

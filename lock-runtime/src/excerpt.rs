@@ -84,4 +84,19 @@ mod tests {
         assert!(shown.starts_with('\u{fffd}') && shown.len() <= VALUE + 40, "{shown}");
         assert!(shown.ends_with("… (the beginning of 1000 bytes)"), "{shown}");
     }
+
+    /// Three of its four bytes are as long as the sign for what is no text.
+    #[test]
+    fn a_character_that_was_cut_is_left_out() {
+        let start = "x".repeat(VALUE - 3);
+        let text = format!("{start}🔒");
+        assert_eq!(of_value(text.as_bytes(), text.len()), format!("{start}… (the beginning of 257 bytes)"));
+    }
+
+    /// Promise 5.
+    #[test]
+    fn the_bound_is_for_all_parts_of_a_text_together() {
+        let part = "x".repeat(TEXT - 1);
+        assert_eq!(of_text(format_args!("{part}{part}")), format!("{part}x…"));
+    }
 }

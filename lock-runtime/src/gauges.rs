@@ -93,3 +93,19 @@ fn add(load: &mut FunctionLoad, lease: &LeaseState, now: Moment) {
         Stage::Releasing | Stage::Released => {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 5: a process that makes one manager after the other does not grow.
+    #[test]
+    fn a_manager_that_is_gone_is_forgotten() {
+        let first = Arc::<Outstanding>::default();
+        include(&first);
+        let gone = Arc::downgrade(&first);
+        drop(first);
+        include(&Arc::default());
+        assert!(!lock(&MANAGERS).iter().any(|manager| manager.ptr_eq(&gone)));
+    }
+}

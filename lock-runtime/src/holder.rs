@@ -235,6 +235,7 @@ mod tests {
                 for later in [0, 1, 4_096, 100_000_000] {
                     assert_eq!(age(id, at(made + later)), Duration::from_secs(later), "{id}");
                 }
+                assert_eq!(age(id, at(made + (1 << 27))), Duration::ZERO, "behind by half a round");
                 assert_eq!(age(id, at(made.saturating_sub(5))), Duration::ZERO, "a clock that is behind");
             }
         }
@@ -267,6 +268,35 @@ mod tests {
             let holder = Holder::new(value, None);
             assert_eq!((holder.token(), holder.owner(), holder.tag()), (value, None, None));
             assert!(!holder.is_kept() && !holder.is_ours() && holder.permits().is_none());
+        }
+    }
+
+    /// Promise 4.
+    #[test]
+    fn only_a_holder_of_this_crate_has_an_age() {
+        let hour = Duration::from_secs(3_600);
+        let id = uuid([0; 16], None, SystemTime::now() - hour);
+        let ago = Holder::new(id.to_string(), None).asked_ago().unwrap();
+        assert!((hour..hour * 2).contains(&ago), "{ago:?}");
+        assert_eq!(Holder::new("another", None).asked_ago(), None);
+    }
+
+    /// Promise 4.
+    #[test]
+    fn a_holder_is_remembered_until_its_lease_may_have_ended() {
+        let seconds = Duration::from_secs;
+        let later = |left, by| Holder::new(ID, left).later(seconds(by)).map(|holder| holder.expires_in());
+        assert_eq!([2, 3, 4].map(|by| later(Some(seconds(3)), by)), [Some(Some(seconds(1))), None, None]);
+        assert_eq!(later(None, 4), Some(None));
+    }
+
+    /// Promise 4, promise 5.
+    #[test]
+    fn a_value_is_shown_whole_or_says_that_it_is_not() {
+        assert_eq!(shown(&[b'x'; LONGEST], LONGEST), "x".repeat(LONGEST));
+        for known in [LONGEST, LONGEST + 1] {
+            let text = shown(&vec![b'x'; known], LONGEST + 1);
+            assert!(text.ends_with("… (the beginning of 2049 bytes)"), "{text}");
         }
     }
 }

@@ -74,3 +74,47 @@ pub(crate) fn caught<T>(
 ) -> impl Future<Output = Result<T, StoreError>> {
     caught_or(asked, || Err(StoreError::new(StoreErrorKind::Connection, "the connection panicked")))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::backend::tests::Refusing;
+
+    struct Signal(LeaseRef, oneshot::Sender<()>);
+
+    impl Job for Signal {
+        type Found = ();
+
+        fn lease(&self) -> &LeaseRef {
+            &self.0
+        }
+
+        fn enter(&self) -> OutstandingGuard {
+            self.0.core().outstanding().clean_up(self.0.state(), None)
+        }
+
+        async fn work(&mut self, _: &OutstandingGuard) {
+            tokio::task::yield_now().await;
+        }
+
+        fn end(self, (): ()) {
+            self.1.send(()).unwrap();
+        }
+    }
+
+    /// Promise 3.
+    #[test]
+    fn a_job_that_a_runtime_drops_at_its_end_is_done_by_the_thread() {
+        let (end, ended) = oneshot::channel();
+        let lease = Arc::<Refusing>::default().lease(Duration::from_secs(30));
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.spawn(task(Signal(lease, end)));
+        drop(runtime);
+        ended.blocking_recv().expect("it is done");
+    }
+}

@@ -425,4 +425,19 @@ mod tests {
         key.place("x", format_args!("{Broken}"));
         assert!(key.finish().1.is_some());
     }
+
+    #[test]
+    fn a_long_value_passes_if_its_format_shortens_it() {
+        let (mut key, long) = (Key::new(&SITE), "v".repeat(2 * MAX_KEY_BYTES));
+        key.display_as("x", &long, format_args!("{long:_^4.2}"));
+        assert_eq!(key.finish(), ("_vv_".to_owned(), None));
+    }
+
+    /// Promise 5.
+    #[test]
+    fn a_huge_value_at_the_start_of_a_key_is_not_buffered() {
+        let (mut key, huge) = (Key::new(&SITE), "v".repeat(8 * MAX_KEY_BYTES));
+        key.place("x", format_args!("{huge}"));
+        assert!(key.finish().0.len() < MAX_KEY_BYTES + 8);
+    }
 }

@@ -367,3 +367,35 @@ impl fmt::Debug for Lease {
             .finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::tests::Refusing;
+    use crate::manager::LockManager;
+
+    const TTL: Duration = Duration::from_secs(30);
+
+    /// Promise 5: with growing pauses, until the local deadline.
+    #[tokio::test(start_paused = true)]
+    async fn a_holder_that_watches_asks_a_server_that_refuses_once_a_second() {
+        let server = Arc::<Refusing>::default();
+        server.lease(TTL).lost().await;
+        assert!((30..=40).contains(&server.requests()), "{}", server.requests());
+    }
+
+    /// Promise 3: its keys are cleaned up for longer, and a hold is set again after it.
+    #[tokio::test(start_paused = true)]
+    async fn only_an_extension_without_an_answer_may_still_arrive() {
+        let locks = LockManager::in_memory();
+        let guard = locks.lock("order:1", TTL).hold_at_least(TTL).acquire().await.unwrap();
+        guard.extend(TTL * 2).await.unwrap();
+        assert!(!guard.lease().may_be_lengthened());
+
+        let (lease, asked) = (Arc::<Refusing>::default().lease(TTL), Instant::now());
+        lease.note_holds(Some(TTL), false);
+        assert!(lease.extend(TTL * 2).await.is_err());
+        assert!(lease.may_be_lengthened());
+        assert_eq!(lease.ends_by(), asked + TTL * 2);
+    }
+}

@@ -596,7 +596,7 @@ mod tests {
         lease.hold_joined_until(lease.now() + Duration::from_secs(9));
         lease.hold_joined_until(lease.now() + Duration::from_secs(3));
         assert_eq!(lease.keep(), Duration::from_secs(9));
-        lease.doubts_extension(Instant::now() + Duration::from_secs(5));
+        lease.doubts_extension(Instant::now() + Duration::from_secs(9));
         assert!(!lease.may_be_lengthened());
         lease.doubts_extension(Instant::now() + TTL);
         assert!(lease.may_be_lengthened() && !lease.is_released_and_kept());
@@ -604,5 +604,41 @@ mod tests {
         assert!(lease.is_released_and_kept());
         tokio::time::advance(Duration::from_secs(9)).await;
         assert!(lease.keep().is_zero() && !lease.may_be_lengthened(), "the keys have ended");
+    }
+
+    /// Promise 10: by that, the queue knows a turn from a lock that was asked for.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_grant_that_was_asked_for_has_a_round_trip() {
+        let [answered, handed_over] = [lease(), lease()];
+        let asked = answered.now();
+        tokio::time::advance(TTL / 100).await;
+        assert!(answered.grant(asked, None) && handed_over.grant_unasked(asked, TTL));
+        assert_eq!((answered.round_trip(), handed_over.round_trip()), (TTL / 100, Duration::ZERO));
+    }
+
+    /// Promise 1: more than half of one that will be extended, and more than nine tenths of a whole ttl.
+    #[tokio::test(start_paused = true)]
+    async fn a_grant_that_is_heard_of_late_counts_only_if_enough_of_it_is_left() {
+        let second = Duration::from_secs(1);
+        let cases = [(second, 501, true), (second, 500, false), (TTL, 27_001, true), (TTL, 27_000, false)];
+        for (lasts, left, counts) in cases {
+            let lease = lease();
+            let granted = lease.now();
+            tokio::time::advance(believed(lasts).saturating_sub(Duration::from_millis(left))).await;
+            assert_eq!(lease.grant_unasked(granted, lasts), counts, "{left} ms of {lasts:?}");
+            assert_eq!((lease.is_lost(), lease.is_short()), (!counts, counts && lasts == second));
+        }
+    }
+
+    /// Promise 5: a lease that is joined again and again does not grow.
+    #[tokio::test(start_paused = true)]
+    async fn work_that_may_be_done_again_is_forgotten() {
+        let (lease, done, failed) = (granted(), WorkPart::of(None), WorkPart::of(None));
+        lease.note_done(&lease, &done, lease.now() + TTL / 2);
+        lease.note_done(&lease, &failed, lease.now() + TTL);
+        failed.fail();
+        tokio::time::advance(TTL / 2).await;
+        lease.note_done(&lease, &done, lease.now() + TTL);
+        assert_eq!(lock(&lease.done).len(), 1);
     }
 }

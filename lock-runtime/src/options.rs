@@ -210,4 +210,15 @@ mod tests {
         let limited = RenewPolicy { max_hold: Some(Duration::from_millis(4_500)) };
         assert_eq!(after(limited, 60_000), Duration::from_secs(4));
     }
+
+    /// Promise 4: a caller that might get in is not busy because a stricter one was.
+    #[test]
+    fn a_refusal_also_counts_for_modes_that_allow_no_more_holders() {
+        let strictest_first = [Mode::Exclusive, Mode::Permits(2), Mode::Permits(3), Mode::Shared];
+        for (mine, mode) in strictest_first.into_iter().enumerate() {
+            for (theirs, refused) in strictest_first.into_iter().enumerate() {
+                assert_eq!(mode.is_refused_with(refused), mine <= theirs, "{mode:?} with {refused:?}");
+            }
+        }
+    }
 }

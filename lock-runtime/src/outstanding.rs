@@ -172,3 +172,46 @@ impl OutstandingGuard {
         drop(lock(&self.release).take());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::backend::tests::Refusing;
+    use crate::manager::LockManager;
+
+    const TTL: Duration = Duration::from_secs(30);
+
+    /// Promise 5: neither the memory of a burst is kept, nor is a shutdown woken by each of its calls.
+    #[test]
+    fn only_the_last_of_a_burst_frees_a_large_table_and_wakes_a_shutdown() {
+        for (burst, is_kept) in [(2, true), (KEPT, true), (KEPT + 1, false)] {
+            let lease = Arc::<Refusing>::default().lease(TTL);
+            let outstanding = lease.core().outstanding();
+            let mut calls: Vec<_> = (0..burst).map(|_| outstanding.enter(lease.state()).unwrap()).collect();
+            outstanding.close();
+            let mut woken = pin!(outstanding.ended.notified());
+            calls.truncate(1);
+            assert_eq!((outstanding.list().len(), woken.as_mut().now_or_never()), (1, None));
+            drop(calls);
+            assert!(woken.now_or_never().is_some());
+            assert_eq!(outstanding.entries().capacity() > 0, is_kept, "after {burst}");
+        }
+    }
+
+    /// Promise 5: not for the rest of its job.
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_that_is_refused_waits_only_for_the_answer_to_a_release() {
+        let locks = LockManager::in_memory();
+        locks.faults().unwrap().give_to("order:1", "another holder", TTL);
+        let release = InFlightRelease::new(locks.core().queue(), &["lock:order:1".into()]);
+        let job = OutstandingGuard::of_release(release);
+        let mut call = pin!(locks.lock("order:1", TTL).acquire());
+        assert!(call.as_mut().now_or_never().is_none());
+        job.answered();
+        assert!(call.now_or_never().expect("it waits no longer").unwrap_err().is_busy());
+    }
+}

@@ -56,4 +56,12 @@ mod tests {
         );
         assert!(polling.pause(Some(expiry + Duration::from_millis(120))) <= SHORTEST_POLL);
     }
+
+    /// Promise 10: answers that differ a little do not keep the pauses short.
+    #[test]
+    fn polls_grow_while_the_expiry_is_nearly_the_same() {
+        let (mut polling, expiry) = (Polling::new(1), Instant::now());
+        let pauses = [0, 1, 2].map(|n| polling.pause(Some(expiry + SAME_EXPIRY * n)));
+        assert!(pauses[2] > SHORTEST_POLL);
+    }
 }

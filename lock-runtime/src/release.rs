@@ -367,6 +367,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::acquire::tests::{Reply, Scripted};
     use crate::backend::tests::Refusing;
     use crate::lease_state::Stage;
 
@@ -427,5 +428,66 @@ mod tests {
         assert!(release.attempt_in_turn().await.is_err());
         let found = release.resolve(Released::Expired.after_resending()).await;
         assert!(matches!(found, Released::Unclear(None)));
+    }
+
+    const TTL: Duration = Duration::from_secs(30);
+
+    fn release_of(lease: &LeaseRef) -> Box<PendingRelease> {
+        let entry = lease.core().outstanding().enter(lease.state()).unwrap();
+        PendingRelease::new(lease.clone(), Unanswered::default(), None, [None, None], entry)
+    }
+
+    /// Promise 4: it does not matter when the answer to the first sending comes.
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_is_gone_was_lost_only_if_each_sending_was_answered() {
+        for (replies, first_after, outcome) in [
+            (&[Reply::Gone][..], None, ReleaseOutcome::NotHeld),
+            (&[Reply::Gone], Some(500), ReleaseOutcome::NotHeld),
+            (&[Reply::Silence, Reply::Gone], Some(1), ReleaseOutcome::Unknown),
+            (&[Reply::Silence, Reply::Gone], Some(500), ReleaseOutcome::Unknown),
+        ] {
+            let mut release = release_of(&Refusing::another_lease(&Scripted::start(replies).1, TTL));
+            let (answer, first) = oneshot::channel();
+            (release.first, release.tried) = (Some(first), true);
+            let answers = async {
+                if let Some(millis) = first_after {
+                    sleep(Duration::from_millis(millis)).await;
+                }
+                assert!(answer.send(DetachedOutcome::Lost).is_ok());
+            };
+            let outstanding = release.enter();
+            let ((), found) = futures_util::future::join(answers, release.work(&outstanding)).await;
+            assert_eq!(release.finish(found), outcome, "{replies:?}, {first_after:?}");
+        }
+    }
+
+    /// Promise 3: a release or an extension that arrives late would let a kept key live for too long.
+    #[tokio::test(start_paused = true)]
+    async fn a_kept_key_is_looked_after_only_while_a_request_may_lengthen_it() {
+        for (is_kept, tries, is_extended, is_looked_after) in
+            [(true, 1, false, false), (true, 2, false, true), (true, 1, true, true), (false, 2, true, false)]
+        {
+            let lease = Arc::<Refusing>::default().lease(TTL);
+            lease.note_holds(is_kept.then_some(TTL / 30), false);
+            if is_extended {
+                lease.doubts_extension(Instant::now() + TTL);
+            }
+            let mut release = release_of(&lease);
+            for _ in 0..tries {
+                drop(release.attempt().await);
+            }
+            release.finish(Ok(Released::Done));
+            assert_eq!(lease.core().worker().is_up(), is_looked_after, "{is_kept}, {tries}, {is_extended}");
+        }
+    }
+
+    /// Promise 5.
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_has_ended_by_itself_is_tried_once() {
+        let lease = Refusing::another_lease(&Scripted::start(&[Reply::Silence]).1, TTL);
+        sleep(TTL).await;
+        let mut release = release_of(&lease);
+        let outstanding = release.enter();
+        assert!(release.work(&outstanding).await.is_err());
     }
 }

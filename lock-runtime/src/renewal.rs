@@ -307,6 +307,9 @@ mod tests {
 
     use super::*;
     use crate::backend::tests::{RESPONSE_TIMEOUT, Refusing};
+    use crate::error::StoreErrorKind;
+
+    const TTL: Duration = Duration::from_secs(30);
 
     /// Renews leases of these ttls, on a server that refuses, until the first of them is lost.
     async fn renewed(ttls: &[Duration]) -> Arc<Refusing> {
@@ -339,5 +342,65 @@ mod tests {
         assert_eq!(long.within(), RESPONSE_TIMEOUT + FOR_EACH * 50);
         let short = renewed(&[Duration::from_millis(600); 50]).await;
         assert_eq!(short.within(), Duration::from_millis(200));
+    }
+
+    /// Renews a lease from now on, and gives what is due after this time.
+    async fn due_after(lease: &LeaseRef, policy: RenewPolicy, time: Duration) -> (Renewal, Batch) {
+        let (renewal, schedule) = (Renewal::begin(lease, policy).unwrap(), lease.core().schedule());
+        tokio::time::advance(time).await;
+        let Due::Now(batch) = schedule.due(schedule.maker(), lease.now()) else { panic!("nothing is due") };
+        (renewal, batch)
+    }
+
+    /// Promise 3: one that was sent twice, had no answer, or was under way when the body ended.
+    #[tokio::test(start_paused = true)]
+    async fn a_renewal_that_may_arrive_after_the_release_may_lengthen_a_hold() {
+        for how in ["answered", "resent", "unanswered", "ended"] {
+            let lease = Arc::<Refusing>::default().lease(TTL);
+            lease.note_holds(Some(TTL), false);
+            let (renewal, mut batch) = due_after(&lease, RenewPolicy::default(), TTL / 3).await;
+            if how == "ended" {
+                drop(renewal);
+            }
+            let silence = StoreError::new(StoreErrorKind::Timeout, "no answer");
+            let answers = vec![if how == "unanswered" { Err(silence) } else { Ok(true) }];
+            let (extended, mut reports) = (Extended { answers, resent: how == "resent" }, Vec::new());
+            note(lease.core(), &mut batch, lease.now(), extended, &mut reports);
+            assert_eq!(lease.may_be_lengthened(), how != "answered", "{how}");
+            assert_eq!(reports.is_empty(), how != "unanswered", "only a failure is news: {how}");
+        }
+    }
+
+    /// Promise 5: also if it goes along with others a moment before.
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_is_not_renewed_at_the_end_of_max_hold() {
+        let server = Arc::<Refusing>::default();
+        let (lease, policy) = (server.lease(TTL), RenewPolicy { max_hold: Some(TTL / 2 + EARLY) });
+        let (_renewal, batch) = due_after(&lease, policy, TTL / 2).await;
+        assert!(lease.is_renewed() && !lease.is_past_max_hold());
+        renew(Arc::clone(lease.core()), batch).await;
+        assert!(!lease.is_renewed() && lease.is_past_max_hold() && !lease.is_lost());
+        assert_eq!(server.requests(), 0);
+    }
+
+    /// Promise 9: its runtime has ended, and the leases go on.
+    #[test]
+    fn the_end_of_a_task_that_stood_in_starts_the_thread() {
+        let lease = Arc::<Refusing>::default().lease(TTL);
+        let core = lease.core();
+        let stand_in = StandIn::begin(core).unwrap();
+        assert!(StandIn::begin(core).is_none() && !core.worker().is_up());
+        drop(stand_in);
+        assert!(core.worker().is_up() && StandIn::begin(core).is_some());
+    }
+
+    /// Promise 5: no task is left on a runtime of the application.
+    #[tokio::test(start_paused = true)]
+    async fn the_task_that_renews_ends_with_its_manager() {
+        let lease = Arc::<Refusing>::default().lease(TTL);
+        let mut renewals = serve(Arc::clone(lease.core().schedule()), Arc::downgrade(lease.core()));
+        assert!(renewals.as_mut().now_or_never().is_none());
+        drop(lease);
+        assert!(renewals.now_or_never().is_some());
     }
 }

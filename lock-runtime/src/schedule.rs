@@ -374,6 +374,8 @@ impl Timetable {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
     use crate::backend::Claim;
     use crate::call_site::CallSite;
@@ -453,9 +455,9 @@ mod tests {
         let there = schedule.begin(&lease(SHORT_TTL), RenewPolicy::default(), 2);
         tokio::time::advance(SHORT_TTL / 3).await;
         let (ids, under_way) = due(&schedule, maker).ok().unwrap();
-        assert_eq!(ids, [here]);
-        let (ids, _batch) = due(&schedule, maker).ok().unwrap();
-        assert_eq!(ids, [there]);
+        assert_eq!((ids, under_way.server()), (vec![here], 1));
+        let (ids, batch) = due(&schedule, maker).ok().unwrap();
+        assert_eq!((ids, batch.server()), (vec![there], 2));
         drop(under_way);
     }
 
@@ -568,5 +570,71 @@ mod tests {
         schedule.end(short, shortest);
         drop(under_way);
         assert_eq!(together_of(&schedule, maker, PIPELINE + 1, LONG), PIPELINE);
+    }
+
+    /// The milliseconds until the next renewal.
+    fn next_in(schedule: &Arc<Schedule>) -> u128 {
+        let next = due(schedule, schedule.maker()).err().flatten().expect("one is due later");
+        (next - Instant::now()).as_millis()
+    }
+
+    /// Promise 5.
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_goes_along_a_quarter_of_its_period_early_at_most() {
+        let schedule = Arc::<Schedule>::default();
+        let mut ids = Vec::new();
+        for pause in [250, 1, 749] {
+            ids.push(schedule.begin(&lease(SHORT_TTL), RenewPolicy::default(), 0));
+            tokio::time::advance(Duration::from_millis(pause)).await;
+        }
+        assert_eq!(due(&schedule, schedule.maker()).ok().unwrap().0, ids[..2]);
+    }
+
+    /// Promise 9.
+    #[tokio::test(start_paused = true)]
+    async fn a_very_short_lease_is_tried_again_after_a_tenth_of_its_ttl_or_at_max_hold() {
+        let schedule = Arc::<Schedule>::default();
+        let policy = RenewPolicy { max_hold: Some(Duration::from_millis(310)) };
+        schedule.begin(&lease(Duration::from_millis(300)), policy, 0);
+        for (pause, again) in [(100, 30), (200, 10)] {
+            tokio::time::advance(Duration::from_millis(pause)).await;
+            drop(due(&schedule, schedule.maker()).ok().unwrap());
+            assert_eq!(next_in(&schedule), again);
+        }
+    }
+
+    /// Promise 1: while three quarters of it are left. Not at once: most are released sooner.
+    #[tokio::test(start_paused = true)]
+    async fn a_grant_for_a_moment_is_extended_sooner_if_it_was_heard_of_late() {
+        for (late, extended_in) in [(0, 100), (200, 38)] {
+            let (schedule, lease) = (Arc::<Schedule>::default(), lease(LONG));
+            let granted = lease.now();
+            tokio::time::advance(Duration::from_millis(late)).await;
+            assert!(lease.grant_unasked(granted, SHORT));
+            schedule.extend_once(&lease, 0);
+            assert_eq!(next_in(&schedule), extended_in);
+        }
+    }
+
+    /// Promise 1, promise 5.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lease_that_is_due_before_all_others_wakes_the_task_that_renews() {
+        let schedule = Schedule::default();
+        let wakes = |ttl| {
+            schedule.begin(&lease(ttl), RenewPolicy::default(), 0);
+            schedule.changed().now_or_never().is_some()
+        };
+        assert_eq!([LONG, SHORT_TTL, SHORT_TTL, LONG].map(wakes), [true, true, false, false]);
+    }
+
+    /// Promise 9: a task that stands in must not relieve a thread that has started meanwhile.
+    #[test]
+    fn only_the_task_that_was_seen_is_relieved() {
+        let schedule = Arc::<Schedule>::default();
+        let seen = schedule.maker();
+        schedule.take_over();
+        assert_eq!(schedule.take_over_from(seen), None);
+        let next = schedule.take_over_from(schedule.maker()).unwrap();
+        assert_eq!(due(&schedule, next).err(), Some(None));
     }
 }

@@ -106,3 +106,40 @@ impl fmt::Debug for Unfinished {
 }
 
 impl std::error::Error for Unfinished {}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::backend::tests::Refusing;
+
+    const TTL: Duration = Duration::from_secs(30);
+
+    /// Promise 4: the request that it undoes may have arrived just now.
+    #[tokio::test(start_paused = true)]
+    async fn a_clean_up_that_is_left_is_no_held_lock_and_may_leave_a_key_for_a_whole_ttl() {
+        let lease = Arc::<Refusing>::default().lease(TTL);
+        let _clean_up = lease.core().outstanding().clean_up(lease.state(), None);
+        let left = LockManager::from(Arc::clone(lease.core())).shutdown(TTL / 3).await;
+        assert_eq!(left, Err(Unfinished { held: Vec::new(), releases: 1, left_for: TTL }));
+    }
+
+    /// Promise 4.
+    #[test]
+    fn the_message_names_three_locks_and_counts_the_rest() {
+        let lease = Arc::clone(Arc::<Refusing>::default().lease(TTL).state());
+        let lock = Snapshot::of(&[Listed { lease, is_clean_up: false }], Instant::now()).held.remove(0);
+        let three = ["lock:order:1 by pay"; 3].join(", ");
+        for (held, releases, begins) in [
+            (0, 2, "2 releases or clean-ups without an answer".to_owned()),
+            (3, 0, format!("3 locks still held: {three}")),
+            (4, 1, format!("4 locks still held: {three}, …; 1 release or clean-up without an answer")),
+        ] {
+            let left = Unfinished { held: vec![lock.clone(); held], releases, left_for: TTL };
+            let message = format!("{begins}; keys that are left in the store end within 30000 ms");
+            assert_eq!(left.to_string(), message);
+            assert!(format!("{left:?}").contains(&message), "also when `main` returns it");
+        }
+    }
+}

@@ -162,4 +162,15 @@ mod tests {
         tokens.dedup();
         assert_eq!(tokens.len(), 4_000);
     }
+
+    /// Promise 10: waiters find the holder by its mark, and pause for different times by their seeds.
+    #[test]
+    fn every_further_one_has_the_same_mark_and_a_seed_of_its_own() {
+        for tag in [None, Some("t")] {
+            let second = Token::new(Some(7), None, tag).unwrap().another().unwrap();
+            let third = second.another().unwrap();
+            assert!(third.as_str().starts_with("00000007-"), "{third:?}");
+            assert_ne!(second.seed(), third.seed());
+        }
+    }
 }

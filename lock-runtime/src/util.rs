@@ -185,6 +185,24 @@ mod tests {
         assert!(one.iter().chain(&other).all(|pause| *pause <= LONGEST && *pause >= LONGEST / 2));
     }
 
+    /// Promise 10: also after a long wait, no pause is much more likely than another.
+    #[test]
+    fn jitter_stays_evenly_spread() {
+        let (mut jitter, mut counts) = (Jitter::new(0), HashMap::new());
+        for _ in 0..25_600 {
+            *counts.entry(jitter.shorten(LONGEST)).or_insert(0) += 1;
+        }
+        assert!(counts.values().all(|count| (50..150).contains(count)), "{counts:?}");
+    }
+
+    /// Few choices of shifts have the full period. This is `xor64` of Marsaglia's "Xorshift RNGs", with its seed.
+    #[test]
+    fn jitter_comes_from_a_generator_with_the_full_period() {
+        let mut jitter = Jitter(88_172_645_463_325_252);
+        jitter.shorten(LONGEST);
+        assert_eq!(jitter.0, 8_748_534_153_485_358_512);
+    }
+
     #[test]
     fn milliseconds_are_rounded_down_for_people_and_up_for_the_store() {
         let nearly = Duration::from_nanos(29_999_999);

@@ -9,6 +9,7 @@ use lock_runtime::ReleaseOutcome;
 use tests::PATIENCE;
 use tests::monitor::{Executed, Monitor};
 use tests::process::Process;
+use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::stores::patient;
 
@@ -76,6 +77,55 @@ async fn locks_are_shown_to_people_and_to_programs() {
     assert_eq!((status, &*said), (1, "redis-lock: order:123 is free\n"));
 }
 
+#[tokio::test]
+async fn each_kind_of_lock_is_named_and_further_holders_are_counted() {
+    let server = RedisServer::start().await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let _guards = [
+        locks.lock("a", TTL).shared().acquire().await.unwrap(),
+        locks.lock("a", TTL).shared().acquire().await.unwrap(),
+        locks.lock("b", TTL).permits(3).acquire().await.unwrap(),
+    ];
+    server.set_px("lock:c", "another", 60_000).await;
+    server.call::<i64>(&["HSET", "lock:d", "a", "1"]).await;
+    let json: serde_json::Value = serde_json::from_str(&run(&server, &["ls", "--json"]).await.1).unwrap();
+    let kinds = [0, 1, 2, 3].map(|n| json[n]["kind"].as_str().unwrap());
+    assert_eq!(kinds, ["shared", "permits", "other_client", "no_lock"]);
+    let (_, table, _) = run(&server, &["ls"]).await;
+    let more: Vec<_> = table.lines().skip(1).map(|line| line.split(" and ").nth(1)).collect();
+    assert_eq!(more, [Some("1 more"), None, None, None], "{table}");
+}
+
+#[tokio::test]
+async fn only_the_last_minute_is_shown_in_tenths_of_a_second() {
+    let server = RedisServer::start().await;
+    let proxy = Proxy::start(server.port());
+    for (left, expected) in [(59_900, "ends in 59.9 s"), (60_000, "ends in 1m")] {
+        let answer = format!("*2\r\n:{left}\r\n+hash\r\n").into_bytes();
+        proxy.clear_faults();
+        proxy.every_where(|command| command.is_script_on("lock:a"), Fault::Answer(answer));
+        let (_, shown, said) = run(&server, &["--url", &proxy.url(), "show", "a"]).await;
+        assert!(shown.contains(expected), "{shown}{said}");
+    }
+}
+
+/// Promise 2, promise 8: without the address, which can have a password.
+#[tokio::test]
+async fn the_removal_that_is_offered_is_for_the_same_place() {
+    let server = RedisServer::start().await;
+    server.set_px("shop:a", "another", 60_000).await;
+    for (url, offered) in [
+        (server.url(), "redis-lock --prefix 'shop:' rm 'shop:a'"),
+        (format!("{}/0", server.url()), "redis-lock --url … --prefix 'shop:' rm 'shop:a'"),
+    ] {
+        let (_, _, said) = run(&server, &["--url", &url, "--prefix", "shop:", "rm", "a"]).await;
+        assert!(said.contains(offered), "{said}");
+    }
+    let mut command = redis_lock(&server, &["--url", &server.url(), "--prefix", "shop:", "rm", "a"]);
+    let said = String::from_utf8(command.env_remove("REDIS_URL").output().unwrap().stderr).unwrap();
+    assert!(said.contains("redis-lock --url … "), "{said}");
+}
+
 /// Promise 2.
 #[tokio::test]
 async fn a_lock_is_removed_only_by_its_token() {
@@ -114,6 +164,31 @@ async fn it_waits_until_a_lock_is_free() {
     assert!(waiting.wait(PATIENCE).await.success());
 }
 
+/// Promise 5, promise 9.
+#[tokio::test]
+async fn a_wait_outlasts_two_failures_but_not_many() {
+    let server = RedisServer::start().await;
+    let proxy = Proxy::start(server.port());
+    // More than three: a look that is slow may be sent twice.
+    for (failures, expected) in [(2, 0), (8, 69)] {
+        for _ in 0..failures {
+            proxy.next_where(|command| command.is_script_on("migration"), Fault::error("ERR not now"));
+        }
+        let (status, _, said) =
+            run(&server, &["--url", &proxy.url(), "--prefix", "", "wait", "migration"]).await;
+        assert_eq!(status, expected, "{said}");
+    }
+}
+
+/// Promise 5.
+#[tokio::test]
+async fn minutes_are_not_mistaken_for_months() {
+    let server = RedisServer::start().await;
+    for (time, expected) in [("5M", 2), ("1h5M", 2), ("5m", 0), ("5months", 0)] {
+        assert_eq!(run(&server, &["wait", "free", "--timeout", time]).await.0, expected, "{time}");
+    }
+}
+
 #[tokio::test]
 async fn a_list_says_whether_it_is_whole() {
     let server = RedisServer::start().await;
@@ -132,7 +207,8 @@ async fn a_list_says_whether_it_is_whole() {
 async fn a_list_is_refreshed() {
     let server = RedisServer::start().await;
     let watching = start(&server, &["watch", "--every", "20ms"]);
-    watching.wait_for_line("KEY").await;
+    assert!(watching.wait_for_line("KEY").await.starts_with('\x1b'), "the screen is cleared");
+    assert_eq!(start(&server, &["watch", "--json"]).wait_for_line("[]").await, "[]");
     server.set_px("lock:order:1", "another", 60_000).await;
     watching.wait_for_line("lock:order:1").await;
 }
@@ -231,8 +307,8 @@ mod a_program_under_a_lock {
         for (name, under) in [("plain", ""), ("timeout", "timeout 60 ")] {
             let done = dir.path().join(name);
             let slow = "sh -c 'trap \"echo asked\" TERM; echo up; while [ ! -e \"$DONE\" ]; do sleep 0.05; done'; true";
-            let command =
-                redis_lock(&server, &["run", "report", "--", "sh", "-c", &format!("{under}{slow}")]);
+            let script = format!("{under}{slow}");
+            let command = redis_lock(&server, &["run", "report", "--ttl", "3s", "--", "sh", "-c", &script]);
             let mut alone = Command::new("setsid");
             alone.arg(command.get_program()).args(command.get_args());
             alone.env("REDIS_URL", server.url()).env("DONE", &done);
@@ -240,6 +316,9 @@ mod a_program_under_a_lock {
             running.wait_for_line("up").await;
             running.terminate();
             running.wait_for_line("asked").await;
+            Monitor::attach(&server).wait_for(|command| command.in_script() && command.is("PEXPIRE")).await;
+            // Many programs take a second signal as an order to drop their work. `timeout` sends several.
+            assert!(name == "timeout" || running.lines() == ["up", "asked"], "{:?}", running.lines());
             assert!(server.exists("lock:report").await && running.ended().is_none(), "{name}");
             std::fs::write(done, "").unwrap();
             let began = Instant::now();
@@ -249,11 +328,57 @@ mod a_program_under_a_lock {
         }
     }
 
+    /// The exit status of a script under a lock. No signal is ignored, however the tests were started.
+    async fn status_of(script: &str, at_a_terminal: bool) -> Option<i32> {
+        let server = RedisServer::start().await;
+        let session: &[&str] =
+            if at_a_terminal { &["script", "/dev/null", "-qec"] } else { &["setsid", "sh", "-c"] };
+        let mut command = Command::new("env");
+        command.arg("--default-signal").args(session).arg("exec \"$LOCK\" run report -- sh -c \"$WORK\"");
+        command.env("LOCK", redis_lock(&server, &[]).get_program()).env("WORK", script);
+        command.env("REDIS_URL", server.url()).env("SHELL", "/bin/sh");
+        Process::spawn_talking(&mut command).unwrap().wait(PATIENCE).await.code()
+    }
+
+    /// A terminal sends Ctrl-C to the program itself, which is not to get it twice.
+    #[tokio::test]
+    async fn is_sent_an_interrupt_unless_it_is_at_a_terminal() {
+        let script = |then| {
+            format!(
+                "trap 'exit 8' INT; trap 'exit 9' TERM; kill -INT $PPID; {then} while kill -0 $PPID; do sleep 0.05; done"
+            )
+        };
+        assert_eq!(status_of(&script(""), false).await, Some(8));
+        assert_eq!(status_of(&script("kill -TERM $PPID;"), true).await, Some(9));
+    }
+
+    /// Promise 5: the command would keep them as zombies for as long as the program runs.
+    #[tokio::test]
+    async fn that_goes_on_after_a_signal_leaves_no_orphans_to_the_command() {
+        let script = "trap 'heard=1' USR1; kill -USR1 $PPID
+            while [ -z \"$heard\" ] && kill -0 $PPID; do sleep 0.05; done
+            orphan=$(sleep 60 > /dev/null & echo $!)
+            read _ _ _ parent _ < /proc/$orphan/stat; kill $orphan; [ \"$parent\" -ne $PPID ]";
+        assert_eq!(status_of(script, false).await, Some(0));
+    }
+
+    /// It has 10 s.
+    #[tokio::test]
+    async fn is_killed_if_it_does_not_end_when_its_lock_is_lost() {
+        let server = RedisServer::start().await;
+        let deaf = ["run", "a", "--kill-if-lost", "--", "sh", "-c", "trap '' TERM; echo up; read _"];
+        let running = Process::spawn_talking(&mut redis_lock(&server, &deaf)).unwrap();
+        running.wait_for_line("up").await;
+        server.del("lock:a").await;
+        assert_eq!(running.wait(PATIENCE * 3).await.code(), Some(128 + 9));
+    }
+
     /// As `nohup` starts it.
     #[tokio::test]
     async fn ignores_the_signals_that_the_command_was_told_to_ignore() {
         let server = RedisServer::start().await;
-        let command = redis_lock(&server, &["run", "report", "--", "sh", "-c", "echo up; read _; exit 7"]);
+        let script = "echo up; read _; kill -TERM $$; exit 7";
+        let command = redis_lock(&server, &["run", "report", "--", "sh", "-c", script]);
         let mut shell = Command::new("sh");
         shell
             .args(["-c", "trap '' TERM; exec \"$@\"", "sh"])
@@ -319,4 +444,12 @@ async fn a_server_that_is_down_is_not_a_lock_that_is_held() {
     assert!(status == 0 && help.contains("Examples:") && help.contains("Exit status:"));
     let (status, completions, _) = run(&server, &["completions", "bash"]).await;
     assert!(status == 0 && completions.contains("redis-lock"));
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_is_not_a_lock_that_is_held() {
+    let server = RedisServer::start().await;
+    server.config_set("maxmemory", "1").await;
+    let (status, _, said) = run(&server, &["run", "report", "--busy-status", "0", "--", "true"]).await;
+    assert!(status == 69 && said.contains("OOM"), "{status}: {said}");
 }

@@ -349,8 +349,8 @@ async fn a_body_that_uses_most_of_its_ttl_is_reported() {
             .filter(|event| event.level == Level::INFO && event.target == "lock_runtime")
             .collect::<Vec<_>>()
     };
-    work(&locks, 7, 7).await.unwrap();
-    assert!(tight(&events).is_empty(), "70 % is no news");
+    work(&locks, 7, 8).await.unwrap();
+    assert!(tight(&events).is_empty(), "80 % is no news");
     work(&locks, 8, 9).await.unwrap();
     let said = tight(&events);
     assert_eq!(said.len(), 1);
@@ -817,4 +817,65 @@ mod a_report_that_panics {
             assert_eq!(server.get(guard.key()).await.as_deref(), Some(guard.token()));
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_is_printed_as_a_line_for_each_lock_and_each_call() {
+    #[redis_lock(key = "order:7", ttl = "10s", wait = "5s", manager = locks)]
+    async fn waits(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let locks = LockManager::in_memory();
+    let (_, _, now) = tokio::join!(work(&locks, 7, 2), waits(&locks), async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        locks.snapshot()
+    });
+    let held = "held     lock:order:7 for 1000 ms, 8898 ms left, by integration::reporting::work";
+    let waiting = format!("waiting  lock:order:7 for 1000 ms, 0 ahead, by {}", now.waiting[0].function);
+    assert_eq!(now.to_string(), format!("{held}\n{waiting}\n"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn debug_output_says_what_a_value_is_about() {
+    let locks = LockManager::in_memory();
+    let request = || locks.lock("order:7", Duration::from_secs(10));
+    let guard = request().await.unwrap();
+    for (shown, part) in [
+        (format!("{:?}", request()), "ttl: 10s"),
+        (format!("{:?}", request().into_future()), "Acquiring"),
+        (format!("{:?}", *guard), guard.token()),
+        (format!("{:?}", locks.faults()), "Faults"),
+    ] {
+        assert!(shown.contains(part), "{part} in {shown}");
+    }
+}
+
+/// Promise 7: it is no mistake.
+#[tokio::test(start_paused = true)]
+async fn a_joined_call_whose_work_is_done_already_is_no_warning() {
+    #[redis_lock(key = "order:7", ttl = "10s", hold_after_ok = "10m", manager = locks)]
+    async fn pay(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[redis_lock(key = "order:7", ttl = "60s", manager = locks)]
+    async fn twice(locks: &LockManager) -> Result<(), LockError> {
+        pay(locks).await?;
+        pay(locks).await
+    }
+    let (events, _installed) = Recorder::install();
+    assert!(twice(&LockManager::in_memory()).await.unwrap_err().is_busy());
+    assert!(events.events().iter().all(|event| event.level != Level::WARN), "{:?}", events.events());
+}
+
+/// No task renews locks in memory, so the holder reports it.
+#[tokio::test(start_paused = true)]
+async fn the_end_of_max_hold_is_a_warning_once_also_without_waiters() {
+    let (events, _installed) = Recorder::install();
+    let (locks, ttl) = (LockManager::in_memory(), Duration::from_secs(10));
+    let said = || events.events().iter().filter(|event| event.field("outcome") == "max_hold").count();
+    let guard = locks.lock("order:7", ttl).max_hold(ttl * 2).await.unwrap();
+    guard.lost().await;
+    assert_eq!(said(), 1);
+    guard.release().await;
+    assert_eq!(said(), 1);
 }

@@ -348,6 +348,12 @@ mod without_descriptors {
                 child.locks.shutdown(PATIENCE).await.unwrap();
                 assert!(!child.exists("cancelled").await);
             }),
+            "drains" => {
+                let guard = runtime.block_on(child.take("kept"));
+                let _exhausted = Exhausted::begin();
+                drop(guard);
+                runtime.block_on(child.locks.shutdown(PATIENCE)).unwrap();
+            }
             "ends" => ends(runtime, &child),
             other => panic!("no part {other}"),
         }
@@ -464,6 +470,11 @@ mod without_descriptors {
     #[tokio::test]
     async fn dropped_locks_are_released_all_the_same_and_shutdown_does_not_lie() {
         in_a_process("drops").await;
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_releases_what_was_dropped_outside_a_runtime() {
+        in_a_process("drains").await;
     }
 
     #[tokio::test]

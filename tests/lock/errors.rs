@@ -665,3 +665,27 @@ async fn a_refusal_is_not_taken_for_the_wrong_kind_of_server() {
         assert!(!error.contains("not a node of a cluster"), "{error}");
     }
 }
+
+/// Promise 4: the client is answered little, and the log has all of it.
+#[test]
+fn a_problem_is_logged_as_its_error_with_the_cause() {
+    let error = LockError::builder(LockErrorKind::Unavailable).store_error(StoreErrorKind::Timeout).build();
+    let problem = lock_runtime::Problem::from(error.clone());
+    assert_eq!(problem.to_string(), error.to_string());
+    assert!(problem.source().unwrap().is::<StoreError>());
+}
+
+/// Promise 8.
+#[test]
+fn debug_shows_what_was_set_and_no_secret() {
+    let tls = lock_runtime::Tls::new().client_pem("secret", "secret");
+    let error = || LockError::builder(LockErrorKind::Busy).holder("orders-7f9c", false);
+    for (shown, part) in [
+        (format!("{tls:?}"), "client_certificate: true"),
+        (format!("{:?}", patient().prefix("shop:").tls(tls)), "shop:"),
+        (format!("{:?}", error()), "Busy"),
+        (format!("{:?}", error().build().holder()), "orders-7f9c"),
+    ] {
+        assert!(shown.contains(part) && !shown.contains("secret"), "{shown}");
+    }
+}

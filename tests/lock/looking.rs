@@ -305,3 +305,33 @@ mod a_snapshot {
         assert!(locks.snapshot().releasing.is_empty());
     }
 }
+
+/// Promise 2: of more than 100 holders only some are listed.
+#[tokio::test]
+async fn a_holder_that_is_not_listed_is_removed_too() {
+    let (_server, stores) = both().await;
+    for locks in &stores {
+        let mut guards = Vec::new();
+        for _ in 0..102 {
+            guards.push(locks.lock("gateway", TTL).permits(200).acquire().await.unwrap());
+        }
+        // By its token, and as it stands in the store.
+        for (suffix, left) in [("", 101), (" of 200", 100)] {
+            let listed = at(locks, "gateway").await.holders;
+            let is_listed = |token: &str| listed.iter().any(|holder| token.starts_with(holder.token()));
+            let guard = guards.remove(guards.iter().position(|guard| !is_listed(guard.token())).unwrap());
+            let token = format!("{}{suffix}", guard.token().trim_end_matches(" of 200"));
+            assert!(locks.remove("gateway", &token).await.unwrap(), "{token}");
+            assert_eq!(at(locks, "gateway").await.count, left);
+        }
+    }
+}
+
+/// Promise 2.
+#[tokio::test]
+async fn no_release_is_sent_for_a_token_that_is_not_there() {
+    let (server, proxy, locks) = tests::stores::patient_behind_a_proxy().await;
+    server.set_px("lock:order:1", "another", 60_000).await;
+    assert!(!locks.remove("order:1", "mistyped").await.unwrap());
+    assert!(proxy.commands().iter().all(|command| !command.words().concat().contains("mistyped")));
+}

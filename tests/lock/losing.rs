@@ -593,3 +593,23 @@ mod a_loss_is_reported_once {
         tokio::join!(is_reported_once(&redis, "on-a-server"), is_reported_once(&memory, "in-memory"));
     }
 }
+
+/// Promise 1: what it rolls back when it is dropped does not meet the next holder.
+#[tokio::test(start_paused = true)]
+async fn a_body_that_is_cancelled_is_dropped_before_its_release() {
+    struct Rollback<'a>(&'a LockManager);
+
+    impl Drop for Rollback<'_> {
+        fn drop(&mut self) {
+            assert_eq!(self.0.snapshot().held.len(), 1, "it is not released yet");
+        }
+    }
+
+    #[redis_lock(key = "order:1", ttl = "10s", on_lost = cancel, manager = locks)]
+    async fn hangs(locks: &LockManager) -> Result<(), LockError> {
+        let _rollback = Rollback(locks);
+        std::future::pending().await
+    }
+
+    assert_eq!(hangs(&LockManager::in_memory()).await.unwrap_err().kind(), LockErrorKind::Lost);
+}

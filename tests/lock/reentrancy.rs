@@ -1053,3 +1053,54 @@ mod the_turn_among_joined_calls {
         assert!(called.elapsed() >= LONG * 2, "{:?}", called.elapsed());
     }
 }
+
+/// Promise 7.
+#[tokio::test(start_paused = true)]
+async fn a_callee_that_asks_for_just_what_is_left_needs_no_store() {
+    #[redis_lock(key = "order:1", ttl = ttl, manager = locks)]
+    async fn step(locks: &LockManager, ttl: Duration) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[redis_lock(key = "order:1", ttl = "60s", manager = locks, lease = lock)]
+    async fn whole(locks: &LockManager) -> Result<(), LockError> {
+        locks.faults().unwrap().go_down();
+        assert!(step(locks, lock.remaining() + Duration::from_millis(1)).await.is_err());
+        step(locks, lock.remaining()).await
+    }
+
+    whole(&LockManager::in_memory()).await.unwrap();
+}
+
+/// Promise 7, promise 4.
+#[tokio::test(start_paused = true)]
+async fn a_callee_whose_turn_comes_after_a_loss_hears_of_the_loss() {
+    #[redis_lock(key = "order:1", ttl = "60s", manager = locks)]
+    async fn whole(locks: &LockManager, inside: &Inside) -> Result<String, LockError> {
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(inner(locks, 1, inside)));
+        assert!(poll_once(first.as_mut()).is_pending() && poll_once(second.as_mut()).is_pending());
+        tokio::time::sleep(TTL).await;
+        first.await.unwrap();
+        second.await
+    }
+
+    let error = whole(&LockManager::in_memory(), &Inside::default()).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::Lost);
+}
+
+/// Promise 7, promise 5.
+#[tokio::test(start_paused = true)]
+async fn the_release_follows_the_last_joined_call_at_once() {
+    #[redis_lock(key = "order:1", ttl = "60s", manager = locks)]
+    async fn whole(locks: &LockManager) -> Result<(), LockError> {
+        let locks = locks.clone();
+        let mut callee = Box::pin(async move { inner(&locks, 1, &Inside::default()).await });
+        assert!(poll_once(callee.as_mut()).is_pending());
+        tokio::spawn(callee);
+        Ok(())
+    }
+
+    let began = tokio::time::Instant::now();
+    whole(&LockManager::in_memory()).await.unwrap();
+    assert_eq!(began.elapsed(), Duration::from_millis(5));
+}

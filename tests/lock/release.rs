@@ -305,3 +305,21 @@ async fn a_release_that_is_dropped_half_way_is_finished() {
     }
     assert!(!server.exists("lock:order:1").await);
 }
+
+/// Promise 4: a release that is not awaited reports a loss, too. A server that has forgotten the script changes nothing.
+#[tokio::test]
+async fn a_dropped_guard_reports_what_its_release_has_found() {
+    if passed_alone().await {
+        return;
+    }
+    let (events, server) = (events::global(), RedisServer::start().await);
+    let locks = patient().connect(&server.url()).await.unwrap();
+    for (outcome, command) in [("expired", ["DEL", "lock:expired"]), ("released", ["SCRIPT", "FLUSH"])] {
+        let guard = locks.lock(outcome, TTL).acquire().await.unwrap();
+        server.call::<()>(&command).await;
+        drop(guard);
+        let of_key = events.for_key(outcome);
+        let ended = of_key.wait_for(|event| !event.field("held_ms").is_empty()).await;
+        assert_eq!(ended.field("outcome"), outcome);
+    }
+}

@@ -507,6 +507,21 @@ mod by_what_sentinels_say {
         assert_eq!(next.release().await, ReleaseOutcome::Released);
     }
 
+    /// Promise 8: a Sentinel that is listened to is not asked for each lock.
+    #[tokio::test]
+    async fn locks_cost_the_sentinels_nothing() {
+        const LOCKS: usize = 30;
+        let set = Scripted::start(1).await;
+        let locks = set.listening().await;
+        drop(set.sentinels[0].proxy().take_commands());
+        for _ in 0..LOCKS {
+            set.granted_by(&locks, 0).await;
+        }
+        // It is asked now and then in any case.
+        let commands = set.sentinels[0].proxy().take_commands().len();
+        assert!(commands < LOCKS, "{commands} commands");
+    }
+
     /// Promise 4: of each Sentinel it is said whether it is listened to.
     #[tokio::test]
     async fn each_sentinel_is_listed_as_it_is() {

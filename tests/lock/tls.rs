@@ -9,7 +9,7 @@ use lock_runtime::{Credentials, LockErrorKind, ReleaseOutcome, StoreErrorKind, T
 use tests::cluster::ClusterSet;
 use tests::process::passed_alone;
 use tests::proxy::{Fault, Proxy};
-use tests::sentinels::SentinelSet;
+use tests::sentinels::{ScriptedSentinel, SentinelSet, url_of_scripted};
 use tests::server::RedisServer;
 use tests::stores::patient;
 use tests::tls::{Authority, TlsFiles};
@@ -102,12 +102,30 @@ async fn mistakes(topology: &str, path: &str) {
     }
 }
 
+/// Promise 4: an application that gives certificates is never connected in plain text.
+#[tokio::test]
+async fn certificates_need_an_address_with_tls() {
+    let authority = Authority::new();
+    for url in [
+        "redis://127.0.0.1:1",
+        "redis+sentinel://127.0.0.1:1/locks",
+        "redis+cluster://127.0.0.1:1",
+        "redis+quorum://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3",
+    ] {
+        let error = patient().tls(certificates(&authority)).connect(url).await.unwrap_err();
+        assert!(error.to_string().contains("write rediss://"), "{url}: {error}");
+    }
+}
+
 /// Promise 4: PEM that cannot be used is named, and not shown.
 #[tokio::test]
 async fn a_part_that_is_no_pem_is_named() {
     let authority = Authority::new();
     let client = authority.certificate(&["client"]);
+    let broken = "-----BEGIN EC PRIVATE KEY-----\nsecret!\n-----END EC PRIVATE KEY-----\n";
     for (tls, part) in [
+        (Tls::new().ca_pem(client.key.as_str()), "the CA certificate"),
+        (Tls::new().client_pem(client.pem.as_str(), broken), "the client certificate or its private key"),
         (Tls::new().ca_pem("secret"), "the CA certificate"),
         (Tls::new().client_pem("secret", client.key.as_str()), "the client certificate"),
         (Tls::new().client_pem(client.pem.as_str(), "secret"), "the client's private key"),
@@ -290,6 +308,19 @@ mod credentials {
         .await;
         assert!(began.elapsed() >= Duration::from_millis(400), "after {:?}", began.elapsed());
         assert!(locks.lock("order:1", TTL).acquire().await.is_ok(), "the connection is logged in");
+    }
+
+    /// Promise 8: Sentinels have accounts of their own.
+    #[tokio::test]
+    async fn are_not_sent_to_sentinels() {
+        let server = RedisServer::start().await;
+        with_user(&server, "secret").await;
+        let sentinels = [ScriptedSentinel::start(server.port()).await];
+        let provider = || async { Ok::<_, &str>(Credentials::new("app", "secret")) };
+        patient().credentials(provider).connect(&url_of_scripted(&sentinels)).await.unwrap();
+        for command in sentinels[0].proxy().commands() {
+            assert!(!command.words().concat().contains("secret"), "{:?}", command.words());
+        }
     }
 
     /// Promise 4: an error of the application's provider is told, a wrong password is not.

@@ -546,3 +546,41 @@ async fn a_lock_stays_in_its_process_with_and_without_getex() {
         assert!(sent < CALLERS * 2, "{sent} commands with {right}");
     }
 }
+
+/// Promise 5: a connection that falls silent before it is known to push keeps a waiter for a part of the response timeout.
+#[tokio::test]
+async fn a_waiter_does_not_wait_long_to_learn_whether_it_can_queue() {
+    takes_at_most(RESPONSE_TIMEOUT * 3, async || {
+        let one = Processes::<1>::start().await;
+        one.proxies[0].next("SET", Fault::Answer(b"_\r\n".to_vec()));
+        one.proxies[0].next_where(|command| command.words().contains(&"TRACKING".into()), Fault::HoldReply);
+        let began = Instant::now();
+        let _guard = waiting(&one.locks[0]).await.unwrap().unwrap();
+        began.elapsed()
+    })
+    .await;
+}
+
+/// Promise 10: a server that is far away takes a while to say that it pushes.
+#[tokio::test]
+async fn the_first_waiter_on_a_slow_connection_queues_too() {
+    let one = Processes::<1>::patient().await;
+    one.server.set_px(KEY, "an outsider", 60_000).await;
+    let slow = Fault::DelayReply(Duration::from_millis(300));
+    one.proxies[0].next_where(|command| command.words().contains(&"TRACKING".into()), slow);
+    let _waiter = waiting(&one.locks[0]);
+    let first = one.proxies[0].wait_for_where(|command| command.is_script_on(KEY)).await;
+    assert!(first.is_script_on(QUEUE), "{:?}", first.words());
+}
+
+/// Promise 10: one server has no slots, so each key has a queue there, also one that has none in a cluster.
+#[tokio::test]
+async fn half_a_tag_does_not_matter_on_one_server() {
+    let two = Processes::<2>::patient().await;
+    let take = |process: usize| two.locks[process].lock("x}y", TTL).wait(PATIENCE).acquire();
+    let held = take(0).await.unwrap();
+    let waiter = tokio::spawn(take(1));
+    eventually("it is in the queue", PATIENCE, async || !two.server.keys("queue:*").await.is_empty()).await;
+    release(held).await;
+    release(waiter.await.unwrap().unwrap()).await;
+}

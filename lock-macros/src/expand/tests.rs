@@ -50,6 +50,7 @@ fn what_cannot_be_annotated_is_named() {
         ("fn f(id: u64) -> X { Rc::pin(async move {}) }", "write `async fn`"),
         ("#[::core::prelude::v1::test] fn f() { async {}; }", "put `redis_lock` first"),
         ("fn main() { rt().block_on(async {}) }", "put `redis_lock` first"),
+        ("pub #[inline] async fn f() {}", "expected `fn`"),
         ("impl S {}", "an `impl` block"),
         ("unsafe impl S for T {}", "an `impl` block"),
         ("pub trait T {}", "a trait"),
@@ -406,4 +407,34 @@ fn an_underscored_name_may_be_used() {
         assert_eq!(found.len(), allowed.len(), "{item}: {expanded}");
         assert!(found.iter().zip(allowed).all(|(found, allowed)| found.starts_with(allowed)), "{expanded}");
     }
+}
+
+#[test]
+fn the_lease_hides_no_parameter() {
+    for (name, is_refused) in [("id", true), ("r#id", true), ("lock", false)] {
+        let code = expanded(&format!("{OPTIONS}, lease = {name}"), "async fn f(id: u64) {}");
+        assert_eq!(code.contains("would hide the parameter `id`"), is_refused, "{code}");
+    }
+}
+
+/// Another attribute may put the body into an async block that does not know its type.
+#[test]
+fn the_output_is_named_and_checked_above_another_attribute() {
+    for (item, is_named) in [
+        ("async fn f(id: u64) -> Reply { a }", false),
+        ("#[other] async fn f(id: u64) -> Reply { a }", true),
+        ("#[other] async fn f(id: u64) -> impl Reply { a }", false),
+    ] {
+        let code = expanded(OPTIONS, item);
+        assert_eq!(code.matches("Reply").count() > 1, is_named, "{code}");
+        assert!(code.contains("DoneBeforeRelease"), "{code}");
+    }
+}
+
+/// `macro_rules!` leaves an invisible group around a `$t:ty`.
+#[test]
+fn a_function_of_a_macro_may_never_return() {
+    let never = Group::new(Delimiter::None, quote!(!));
+    let code = attribute(quote!(key = "o", ttl = "30s"), &quote!(async fn f() -> #never { loop {} }));
+    assert!(code.to_string().contains("Infallible"), "{code}");
 }

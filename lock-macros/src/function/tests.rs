@@ -38,6 +38,8 @@ fn a_return_before_the_boxed_future_is_found() {
         ("let f = c(|x, y| x + y, if a { return b });", true),
         ("match a { | A => return b, B => |x| x, C => return c }", true),
         ("let f: fn(u8) -> u8 = if a { return b } else { c };", true),
+        ("match a { | A | B => return c }", true),
+        ("let f = |x| if x > 1 { x } else { return 0 };", false),
         ("let f = |a: &str| { if a { return None; } b }; c(f);", false),
         ("let f = a.map(|| { return 1 }).b(move |x| -> u8 { return x });", false),
         ("let f = a.filter_map(|x| if x.b { Some(x) } else { return None });", false),

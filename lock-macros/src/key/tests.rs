@@ -40,6 +40,7 @@ fn a_key_becomes_a_call_for_each_part() {
             "<N>/<a[0]>",
             "key.value::<1usize,_>(\"N\",&N);key.literal(\"/\");key.value::<2usize,_>(\"a[0]\",&a[0]);",
         ),
+        ("fn f<const n: usize>()", "<n>", "key.value::<1usize,_>(\"n\",&n);"),
         ("fn f()", "<REGION_1>", "key.value::<1usize,_>(\"REGION_1\",&REGION_1);"),
         ("fn f()", "<Self::X>", "key.value::<1usize,_>(\"Self::X\",&Self::X);"),
         ("fn f(id: Id)", "<id:?>", "key.debug(\"id\",&id);"),
@@ -122,6 +123,8 @@ fn a_parameter_outside_of_angle_brackets_is_refused() {
         ("order:<id>:line", "line", "line"),
         ("order:<id>/#line", "#line", "line"),
         ("order:self.id", "self.id", "self.id"),
+        ("shop:line:<id>", "line", "line"),
+        ("order:#id.", "#id", "id"),
         ("order=id", "id", "id"),
     ] {
         let messages = rendered(SIGNATURE, key).err().unwrap_or_default();
@@ -149,4 +152,14 @@ fn a_parameter_outside_of_angle_brackets_is_refused() {
         assert!(rendered(SIGNATURE, key).is_ok(), "{key}: {:?}", rendered(SIGNATURE, key));
     }
     assert!(rendered("fn f()", "order:%s").is_ok(), "there is nothing to fill in");
+}
+
+/// Blanks hide nothing, and a value that is shown as hex need not have `Display`.
+#[test]
+fn a_value_is_checked_without_a_format_that_could_hide_that_it_is_empty() {
+    for (spec, check) in
+        [("_^8", Some("display_as")), ("#?", Some("debug_as")), (" ^8", None), ("_^8x", None), ("08", None)]
+    {
+        assert_eq!(hides_nothing(spec), check, "{spec}");
+    }
 }

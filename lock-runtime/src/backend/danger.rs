@@ -72,3 +72,22 @@ impl fmt::Display for DangerKind {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 1: where a server can break it, the warning says what to do.
+    #[test]
+    fn a_danger_names_its_cure() {
+        for (danger, cure) in [
+            (DangerKind::Evicts("allkeys-lru".into()), "set noeviction"),
+            (DangerKind::Unacknowledged(2), ".replicas(1)"),
+            (DangerKind::SeveralPrimaries, "active-replica no"),
+            (DangerKind::ReplicatedQuorum(1), "without replicas"),
+            (DangerKind::ForgetsAtRestart, "appendfsync always"),
+        ] {
+            assert!(danger.to_string().contains(cure), "{danger}");
+        }
+    }
+}

@@ -4,6 +4,8 @@
 //! their end.
 
 mod table;
+#[cfg(test)]
+mod tests;
 
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::sync::{Arc, Mutex, MutexGuard};

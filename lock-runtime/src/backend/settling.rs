@@ -267,4 +267,80 @@ mod tests {
             assert!(!key.load(Ordering::Acquire), "a key is left that has no holder");
         }
     }
+
+    /// A request whose path says this after so many seconds.
+    struct Says(Settled, u64);
+
+    impl SentRequest for Says {
+        fn settle<'a>(&'a self, _: &'a Claim, _: Duration) -> BoxFuture<'a, Settled> {
+            Box::pin(async {
+                sleep(Duration::from_secs(self.1)).await;
+                self.0
+            })
+        }
+    }
+
+    /// Notes what happens in which second.
+    struct Logged {
+        claim: Claim,
+        finds_key: bool,
+        began: Instant,
+        log: std::sync::Mutex<Vec<String>>,
+    }
+
+    impl Logged {
+        fn note(&self, what: &str) {
+            self.log.lock().unwrap().push(format!("{what} {}", self.began.elapsed().as_secs()));
+        }
+    }
+
+    impl Undoing for Logged {
+        fn claim(&self) -> &Claim {
+            &self.claim
+        }
+
+        fn keep(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn undo(&self) -> BoxFuture<'_, Result<bool, StoreError>> {
+            self.note("undo");
+            Box::pin(async { Ok(self.finds_key) })
+        }
+
+        fn was_granted(&self) -> bool {
+            false
+        }
+
+        fn is_convinced(&self) {
+            self.note("convinced");
+        }
+    }
+
+    /// Promise 5: the store is asked while something can be left, and no longer. A shutdown waits for two undos.
+    #[tokio::test(start_paused = true)]
+    async fn it_ends_as_soon_as_nothing_can_be_left() {
+        let second = Duration::from_secs(1);
+        for (path, finds_key, log) in [
+            (Says(Settled::Undone, 1), false, "end 1"),
+            (Says(Settled::Answered, 1), false, "undo 1, end 1"),
+            (Says(Settled::ConnectionEnded, 1), true, "undo 1, end 1"),
+            (
+                Says(Settled::ConnectionEnded, 1),
+                false,
+                "undo 1, undo 4, convinced 4, undo 10, undo 11, end 11",
+            ),
+            (Says(Settled::Undone, 100), false, "undo 2, undo 5, convinced 5, undo 10, end 10"),
+        ] {
+            let keys = OneOrMany::one(Arc::from("key"));
+            let claim =
+                Claim { keys, token: Arc::from("token"), ttl: TTL, mode: Mode::Exclusive, fence: None };
+            let undoing = Logged { claim, finds_key, began: Instant::now(), log: Vec::new().into() };
+            let patience =
+                Patience { for_paths: second * 2, backoff: Backoff::new(second * 3, TTL), ..patience() };
+            settle(&undoing, &[Arc::new(path)], patience).await;
+            undoing.note("end");
+            assert_eq!(undoing.log.lock().unwrap().join(", "), log);
+        }
+    }
 }

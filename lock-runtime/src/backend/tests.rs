@@ -106,6 +106,10 @@ impl Backend for Refusing {
         Box::pin(self.refuse())
     }
 
+    fn connect(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { drop(self.refuse::<()>().await) })
+    }
+
     /// Its connection ends before the answer.
     fn release_detached(&self, _: &Claim, _: Duration, on_done: OnDetached) {
         drop(on_done);
@@ -113,5 +117,59 @@ impl Backend for Refusing {
 
     fn undo<'a>(&'a self, _: &'a Claim, _: Duration, _: &'a Unanswered) -> StoreFuture<'a, bool> {
         Box::pin(self.refuse())
+    }
+}
+
+/// Promise 3: all that may still take a lock is known to the clean-up.
+mod what_is_unanswered {
+    use super::*;
+
+    #[test]
+    fn a_request_is_open_until_its_own_answer() {
+        for order in [[0, 1], [1, 0]] {
+            let open = Unanswered::default();
+            let sent = [(); 2].map(|()| Arc::new(GrantedLate) as Arc<dyn SentRequest>);
+            for request in &sent {
+                open.sent(Arc::clone(request));
+            }
+            for (answered, left) in order.into_iter().zip([2, 1]) {
+                assert_eq!((open.count(), open.requests().len()), (left, left));
+                assert!(open.has_requests() && open.may_be_granted());
+                open.answered(request_id(&sent[answered]));
+            }
+            assert!(open.is_empty() && !open.has_requests() && !open.may_be_granted());
+        }
+    }
+
+    #[test]
+    fn a_place_in_a_queue_is_open_until_it_is_closed() {
+        let (open, lease) = (Unanswered::default(), LeaseState::placeholder(CallSite::new("order", "pay")));
+        open.ticket_for(lease.claim()).note_request(true);
+        assert_eq!((open.count(), open.requests().len()), (1, 1));
+        open.ticket().unwrap().close();
+        assert_eq!((open.count(), open.requests().len()), (0, 0));
+    }
+
+    struct Voting {
+        is_over: bool,
+    }
+
+    impl Several for Voting {
+        fn is_over(&self) -> bool {
+            self.is_over
+        }
+
+        fn settle(self: Arc<Self>, _: Duration, _: Instant, _: &(dyn Fn() + Sync)) -> BoxFuture<'_, ()> {
+            Box::pin(ready(()))
+        }
+    }
+
+    #[test]
+    fn a_vote_may_be_granted_until_it_is_over() {
+        for is_over in [false, true] {
+            let open = Unanswered::default();
+            open.several_as(|| Arc::new(Voting { is_over }));
+            assert_eq!((open.may_be_granted(), open.is_empty()), (!is_over, is_over));
+        }
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::backend::memory::MemoryBackend;
+use crate::backend::tests::Refusing;
 use crate::backend::{
     Ask, Attempt, Backend, BoxFuture, Check, Claim, Extended, Limits, Released, StoreFuture, Unanswered,
 };
@@ -20,6 +21,8 @@ use crate::guard::LockGuard;
 use crate::key::Key;
 use crate::macro_support::{Call, WhileHeld};
 use crate::manager::LockManager;
+use crate::options::RenewPolicy;
+use crate::schedule::Due;
 use crate::topology::{Topology, TopologyKind};
 use crate::util::lock;
 
@@ -323,8 +326,24 @@ fn of_two_clocks_the_worse_one_counts() {
     assert_eq!(now.left_at(later(1, 1)), Duration::ZERO);
     let both = later(5, 3).max(later(3, 5));
     assert_eq!((both.left_at(now), both.since(now)), (second * 5, second * 5));
+    assert!(now.is_before(later(1, 1)) && !now.is_before(later(1, 0)) && !now.is_before(later(0, 1)));
     // Where one has no second clock, the first decides.
     assert_eq!(Moment::from(at + second).left_at(now), second);
     assert_eq!(now.sleep_until(now + second * 60), at + LOOK_AGAIN);
     assert_eq!(Moment::from(at).sleep_until(Moment::from(at + second * 60)), at + second * 60);
+}
+
+/// Promise 1: less than that looks like two clocks that are not read at the same time.
+#[tokio::test(start_paused = true)]
+async fn a_suspension_of_a_tenth_of_a_second_brings_renewals_forward() {
+    let (lease, at) = (Arc::<Refusing>::default().lease(TTL), Instant::now());
+    let schedule = lease.core().schedule();
+    let due_after = |suspended| {
+        let now = Moment { at, awake: Some(Duration::from_millis(suspended)) };
+        let Due::At(next) = schedule.due(schedule.maker(), now) else { panic!("nothing is due yet") };
+        next.map(|next| (next - at).as_millis())
+    };
+    assert_eq!(due_after(0), None);
+    schedule.begin(lease.state(), RenewPolicy::default(), 0);
+    assert_eq!([99, 100, 101].map(due_after), [20_000, 19_900, 19_900].map(Some));
 }

@@ -372,3 +372,16 @@ impl fmt::Debug for Call {
         f.debug_struct("Call").field("site", self.0.site).finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 4.
+    #[test]
+    fn its_debug_output_names_the_template() {
+        static SITE: CallSite = CallSite::new("order:<id>", "pay");
+        let call = Call::new(&SITE, Key::new(&SITE), Duration::from_secs(30));
+        assert!(format!("{call:?}").contains("order:<id>"), "{call:?}");
+    }
+}

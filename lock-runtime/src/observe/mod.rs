@@ -345,3 +345,20 @@ mod metrics {
 
     pub(super) fn released(_: &LeaseState, _: Duration, _: Option<f64>, _: &'static str) {}
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::StoreErrorKind;
+
+    /// Promise 4.
+    #[test]
+    fn a_release_with_an_unknown_outcome_names_the_other_holder_or_the_error() {
+        let unclear = Ok(Released::Unclear(Some("another holder".to_owned())));
+        let Ending { outcome, found, .. } = Ending::from(&unclear);
+        assert_eq!((outcome, found), ("unknown", Some("another holder")));
+        let unanswered = Err(StoreError::new(StoreErrorKind::Timeout, "no answer"));
+        let Ending { outcome, error, .. } = Ending::from(&unanswered);
+        assert_eq!((outcome, error.map(StoreError::kind)), ("unknown", Some(StoreErrorKind::Timeout)));
+    }
+}

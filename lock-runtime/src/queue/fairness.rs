@@ -391,4 +391,62 @@ mod tests {
         assert!(past.recall(99_999 + PLACES as u64, || now).is_alone(), "another key");
         assert!(past.recall(99_999, || now + KEPT).is_alone());
     }
+
+    /// Promise 10: a process that loops over several keys yields at each of them.
+    #[test]
+    fn what_is_known_of_one_key_leaves_room_for_others() {
+        let (mut past, mut met, now) = (Past::default(), Fairness::default(), Instant::now());
+        met.note_refusal(now);
+        (0..10).for_each(|hash| past.keep(hash, met, now));
+        assert!((0..10).all(|hash| !past.recall(hash, || now).is_alone()));
+    }
+
+    /// Promise 10: in a long round, chance lets those go first who have waited longer.
+    #[test]
+    fn a_waiter_yields_less_often_the_more_bursts_it_has_met() {
+        let mut process = Looping::new();
+        process.hold(BURST);
+        process.fairness.round = 5;
+        let of_eight = [(); 9].map(|()| {
+            process.is_refused();
+            (0..8).filter_map(|seed| process.fairness.yield_until(process.now, seed)).count()
+        });
+        assert_eq!(of_eight, [8, 8, 4, 4, 1, 1, 1, 1, 0]);
+    }
+
+    /// Promise 10: a burst that no other process followed says nothing about their number.
+    #[test]
+    fn a_round_does_not_shrink_while_no_other_comes() {
+        let mut process = Looping::new();
+        process.fairness.round = 5;
+        for _ in 0..SHRINKS_AFTER * 2 {
+            process.hold(BURST_ALONE);
+        }
+        assert_eq!(process.fairness.round, 5);
+    }
+
+    /// Promise 10: a process yields for a round trip, but one slow answer does not leave the lock idle for long.
+    #[test]
+    fn the_time_to_yield_follows_the_round_trip_slowly_up_and_at_once_down() {
+        let mut process = Looping::new();
+        for [round_trip, yields] in [[8, 8], [500, 9], [4, 4]].map(|row| row.map(Duration::from_millis)) {
+            process.fairness.note_grant(process.now, round_trip);
+            process.now += BURST_ALONE;
+            process.fairness.note_release(process.now);
+            assert_eq!(process.yields(1), yields);
+        }
+    }
+
+    /// Promise 10: those who poll ask in no order, so there is none to keep.
+    #[test]
+    fn a_waiter_that_polls_does_not_yield_after_a_refusal() {
+        for is_notified in [true, false] {
+            let mut process = Looping::new();
+            process.hold(BURST);
+            process.fairness.round = STEPS;
+            process.is_refused();
+            process.fairness.note_waiting(is_notified);
+            assert_eq!(process.yields(1).is_zero(), !is_notified);
+        }
+    }
 }

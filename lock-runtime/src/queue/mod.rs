@@ -294,6 +294,20 @@ mod tests {
         assert_eq!(locks.core().queue().len(), 0);
     }
 
+    /// Promise 5: the map shrinks after a burst of keys, and not while much of it is in use.
+    #[cfg(not(miri))]
+    #[test]
+    fn a_burst_of_keys_does_not_leave_its_table_behind() {
+        use super::{Arc, LocalQueue, lock};
+        let queue = Arc::new(LocalQueue::new(Duration::from_secs(1), false, Box::new(|_| None)));
+        let room = || lock(&queue.slots).by_key.capacity();
+        let mut used: Vec<_> = (0..2_000).map(|n| queue.slot(&n.to_string().into())).collect();
+        used.truncate(1_000);
+        assert!(room() >= 2_000, "{}", room());
+        used.truncate(100);
+        assert!(room() < 1_000, "{}", room());
+    }
+
     async fn futures_of(
         lock: &impl Fn(u32) -> crate::LockRequest,
         range: std::ops::Range<u32>,

@@ -35,3 +35,22 @@ impl Obstacle {
         self.key == Some(key) || self.since.is_none_or(|since| since.elapsed() < moment)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 10: a caller of two keys gets in although others have each of them in turn.
+    #[tokio::test(start_paused = true)]
+    async fn turns_are_kept_twice_as_long_each_time_another_key_is_in_the_way() {
+        let (mut obstacle, patience) = (Obstacle::default(), Duration::from_secs(1));
+        for (key, millis) in [(0, 500), (0, 500), (1, 1_000), (0, 2_000)] {
+            obstacle.restart();
+            obstacle.note(key);
+            tokio::time::advance(Duration::from_millis(millis - 1)).await;
+            assert!(obstacle.keeps(1 - key, patience));
+            tokio::time::advance(Duration::from_millis(1)).await;
+            assert!(obstacle.keeps(key, patience) && !obstacle.keeps(1 - key, patience));
+        }
+    }
+}

@@ -22,6 +22,8 @@ use crate::sync::{Mutex, lock};
 
 #[cfg(all(test, shuttle))]
 mod schedules;
+#[cfg(test)]
+mod tests;
 
 /// The right to ask the store for one key, and then to hold it. Dropped, it lets the next one ask.
 struct Position {

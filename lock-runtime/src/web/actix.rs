@@ -88,3 +88,43 @@ impl<S: Service<R>, R> Service<R> for Scoped<S> {
         self.locks.scope_made(|| self.service.call(request))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+    use crate::error::LockErrorKind;
+
+    struct Overloaded;
+
+    impl Service<()> for Overloaded {
+        type Response = ();
+        type Error = ();
+        type Future = Ready<Result<(), ()>>;
+
+        fn poll_ready(&self, _: &mut Context<'_>) -> Poll<Result<(), ()>> {
+            Poll::Pending
+        }
+
+        fn call(&self, (): ()) -> Self::Future {
+            ready(Err(()))
+        }
+    }
+
+    /// Promise 6.
+    #[test]
+    fn the_layer_is_not_ready_before_its_service() {
+        let scoped = LockManager::in_memory().layer().around(Overloaded);
+        assert!(scoped.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+
+    /// Promise 4.
+    #[test]
+    fn middleware_sees_the_status_that_is_answered() {
+        for kind in [LockErrorKind::Busy, LockErrorKind::Unavailable, LockErrorKind::Lost] {
+            let error = LockError::builder(kind).build();
+            assert_eq!(error.status_code(), error.error_response().status());
+        }
+    }
+}

@@ -84,3 +84,35 @@ impl<S: Service<R>, R> Service<R> for Scoped<S> {
         self.locks.scope_made(|| self.service.call(request))
     }
 }
+
+#[cfg(test)]
+#[cfg(any(feature = "axum", feature = "tonic"))]
+mod tests {
+    use std::future::{Pending, pending};
+    use std::task::Waker;
+
+    use super::*;
+
+    struct Overloaded;
+
+    impl Service<()> for Overloaded {
+        type Response = ();
+        type Error = ();
+        type Future = Pending<Result<(), ()>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ()>> {
+            Poll::Pending
+        }
+
+        fn call(&mut self, (): ()) -> Self::Future {
+            pending()
+        }
+    }
+
+    /// Promise 6.
+    #[test]
+    fn the_layer_is_not_ready_before_its_service() {
+        let mut scoped = LockManager::in_memory().layer().around(Overloaded);
+        assert!(scoped.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+}

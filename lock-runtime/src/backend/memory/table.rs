@@ -214,3 +214,65 @@ impl Table {
         self.fences.shrink_to(self.sweep_at);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::memory::tests::{TTL, claim};
+
+    /// Promise 1: in every mode. Its own request may come twice.
+    #[test]
+    fn an_exclusive_holder_keeps_all_others_out() {
+        let (mut table, now) = (Table::default(), Instant::now());
+        for mode in [Mode::Exclusive, Mode::Shared, Mode::Permits(3)] {
+            assert_eq!(table.take(&claim("key", "holder", Mode::Exclusive), now), Ok(()));
+            assert_eq!(table.take(&claim("key", "other", mode), now), Err((0, now + TTL)));
+        }
+    }
+
+    /// Promise 11: the clock may have been set back.
+    #[test]
+    fn fencing_tokens_grow_ahead_of_the_clock_until_their_counter_expires() {
+        let (mut table, key, mut now) = (Table::default(), Arc::<str>::from("key"), Instant::now());
+        let ahead = u64::MAX / 2;
+        table.fences.insert(Arc::clone(&key), (ahead, now + TTL));
+        for grants in 1..=3 {
+            now += TTL / 2;
+            assert_eq!(table.next_fence(&key, TTL, now), ahead + grants);
+        }
+        assert!(table.next_fence(&key, TTL, now + TTL) < ahead);
+    }
+
+    /// Promise 5: keys and counters that are never asked for again do not pile up, and those in use stay.
+    #[test]
+    fn what_has_expired_is_swept_when_the_table_has_doubled() {
+        let (mut table, mut now) = (Table::default(), Instant::now());
+        let grant = |table: &mut Table, key: u32, ttl, now| {
+            let claim = Claim { ttl, ..claim(&key.to_string(), "token", Mode::Exclusive) };
+            table.sweep(now);
+            table.take(&claim, now).unwrap();
+            table.next_fence(&claim.keys[0], ttl, now);
+            table.live.len() + table.fences.len()
+        };
+        for key in 0..50 {
+            grant(&mut table, key, TTL * 1_000, now);
+        }
+        let mut most = 0;
+        for key in 50..300 {
+            most = most.max(grant(&mut table, key, TTL, now));
+            now += TTL;
+        }
+        assert_eq!(most, 200);
+        assert!(table.live.contains_key("0") && table.fences.contains_key("0"));
+    }
+
+    /// Promise 5: the room of one holder is used again, and that of a burst of readers is freed.
+    #[test]
+    fn only_little_room_is_kept_for_the_next_key() {
+        let mut table = Table::default();
+        for holders in [1, 1_000] {
+            table.keep_spare(Holders { exclusive: false, holds: Vec::with_capacity(holders) });
+            assert!((1..=SPARE_HOLDS).contains(&table.spare.holds.capacity()));
+        }
+    }
+}

@@ -129,3 +129,26 @@ impl Acknowledged {
         Err(StoreError::new(StoreErrorKind::NotReplicated, text))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Promise 5, promise 9: after three failures in a row one request tries at a time, until none has failed for a while.
+    #[tokio::test(start_paused = true)]
+    async fn without_replicas_one_request_tries_at_a_time() {
+        let acknowledged = Acknowledged::new(1, Duration::from_millis(200));
+        let admitted = || [acknowledged.turn(), acknowledged.turn()].iter().flatten().count();
+        for expected in [2, 2, 1, 1] {
+            acknowledged.note(Some(&Value::Int(0))).unwrap_err();
+            assert_eq!(admitted(), expected);
+        }
+        // A second more than a trial can take.
+        advance(Duration::from_millis(1299)).await;
+        assert_eq!(admitted(), 1);
+        advance(Duration::from_millis(1)).await;
+        assert_eq!(admitted(), 2);
+    }
+}

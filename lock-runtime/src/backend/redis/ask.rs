@@ -324,3 +324,73 @@ fn sending(route: &mut Route, fresh: bool) -> Sending {
 fn kind_of(error: &RedisError) -> StoreErrorKind {
     if error.is_io_error() { StoreErrorKind::Connection } else { StoreErrorKind::Nonsense }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::Step::{self, HangsUp, HangsUpLate, Holds, IsSilent, Says, SaysLate};
+    use super::super::tests::{
+        GRANTS, IS_REPLICA, Scripted, TIMEOUT, claim, error, one_node, one_server, unused_link,
+    };
+    use super::*;
+    use crate::backend::{Ask, Attempt, Backend as _};
+
+    async fn is_granted(steps: &[Step]) -> Result<bool, StoreErrorKind> {
+        let (mut server, backend) = Scripted::start(one_server).await;
+        let (claim, sent) = (claim("a"), Unanswered::default());
+        let attempt = server.plays(steps, backend.acquire(&claim, Ask::default(), &sent)).await;
+        attempt.map(|attempt| matches!(attempt, Attempt::Granted { .. })).map_err(|error| error.kind())
+    }
+
+    /// Promise 5, promise 9.
+    #[tokio::test]
+    async fn a_request_is_sent_once_more_after_a_closed_connection_or_the_wrong_server() {
+        assert_eq!(is_granted(&[HangsUp, GRANTS]).await, Ok(true));
+        assert_eq!(is_granted(&[HangsUp, HangsUp]).await, Err(StoreErrorKind::Connection));
+        assert_eq!(is_granted(&[IS_REPLICA, Says("+OK")]).await, Ok(true));
+        assert_eq!(is_granted(&[IS_REPLICA, IS_REPLICA]).await, Err(StoreErrorKind::Refused));
+    }
+
+    /// Promise 4, promise 9.
+    #[tokio::test]
+    async fn after_a_silence_the_grant_of_either_connection_counts() {
+        assert_eq!(is_granted(&[IsSilent, GRANTS]).await, Ok(true));
+        assert_eq!(is_granted(&[IsSilent, Holds, SaysLate("+OK")]).await, Ok(true));
+        assert_eq!(is_granted(&[IsSilent, IS_REPLICA, GRANTS]).await, Ok(true));
+        assert_eq!(is_granted(&[IsSilent, HangsUp, HangsUpLate]).await, Err(StoreErrorKind::Connection));
+    }
+
+    /// Promise 5, promise 9.
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_that_passes_is_waited_out_only_within_the_time_of_the_request() {
+        let asker = Asker { source: one_node(0), response_timeout: TIMEOUT };
+        let (claim, link, refusal) = (claim("a"), unused_link(), error("TRYAGAIN half moved"));
+        for (left, goes_on) in [(TIMEOUT, true), (Duration::from_millis(1), false)] {
+            let (request, give_up) = (Request::set(&claim), Instant::now() + left);
+            let mut route = Route::to(asker.source.place(&claim), request.purpose());
+            assert_eq!(asker.goes_on(request, &mut route, &link, &refusal, give_up).await, goes_on);
+            assert!(Instant::now() < give_up);
+        }
+    }
+
+    /// Promise 9.
+    #[tokio::test(start_paused = true)]
+    async fn a_server_has_time_to_answer_after_this_runtime_was_blocked() {
+        let asker = Asker { source: one_server(0), response_timeout: TIMEOUT };
+        let (claim, silent, unanswered) = (claim("a"), &unused_link(), &Unanswered::default());
+        let (request, deadline) = (Request::set(&claim), AnswerDeadline::start(TIMEOUT));
+        let route = Route::to(asker.source.place(&claim), request.purpose());
+        tokio::time::advance(TIMEOUT).await;
+        let first = pin!(async {
+            sleep(TIMEOUT / 4).await;
+            Ok(Value::Okay)
+        });
+        let second = SecondTry { request, silent, route, deadline, unanswered, watched: &[] };
+        assert!(matches!(asker.ask_another(first, second).await, Raced::First(Ok(Value::Okay))));
+    }
+
+    /// Promise 4: what speaks another protocol would do so again.
+    #[tokio::test]
+    async fn a_request_that_is_answered_with_nonsense_is_not_sent_again() {
+        assert_eq!(is_granted(&[Says("HTTP/1.1 400 Bad Request")]).await, Err(StoreErrorKind::Nonsense));
+    }
+}

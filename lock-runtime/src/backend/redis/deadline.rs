@@ -81,4 +81,12 @@ mod tests {
         tokio::time::sleep_until(deadline.at()).await;
         assert_eq!(deadline.error().to_string(), "no answer within 20 ms");
     }
+
+    /// Promise 5.
+    #[tokio::test]
+    async fn a_wait_is_extended_and_never_shortened() {
+        let deadline = AnswerDeadline::start(WITHIN);
+        assert_eq!(deadline.extended_to(deadline.at() + WITHIN).at(), deadline.at() + WITHIN);
+        assert_eq!(deadline.extended_to(deadline.began()).at(), deadline.at());
+    }
 }

@@ -237,4 +237,34 @@ mod tests {
         open.report_overdue();
         assert!(open.has_ended() && lock(&outcomes).is_empty());
     }
+
+    /// Promise 3, promise 5: without a check in between, the list keeps all that are open and few others.
+    #[tokio::test(start_paused = true)]
+    async fn each_release_that_is_not_sent_becomes_overdue() {
+        let (releases, outcomes) = (DetachedReleases::default(), Arc::<Mutex<Vec<_>>>::default());
+        let begin = || {
+            let seen = Arc::clone(&outcomes);
+            releases.begin(Box::new(move |outcome| lock(&seen).push(outcome)))
+        };
+        let _open = [(); 10].map(|()| begin());
+        (0..1_000).for_each(|_| drop(begin()));
+        assert!(releases.open().len() < 100);
+        tokio::time::timeout(CHECK_INTERVAL * 3, releases.watch(Duration::MAX)).await.unwrap_err();
+        assert!(*lock(&outcomes) == [DetachedOutcome::Overdue; 10]);
+    }
+
+    /// Promise 5: an idle manager does not keep its thread awake.
+    #[tokio::test(start_paused = true)]
+    async fn the_thread_sleeps_after_a_while_without_releases() {
+        let releases = Arc::<DetachedReleases>::default();
+        let watched = Arc::clone(&releases);
+        tokio::spawn(async move { watched.watch(Duration::MAX).await });
+        for _ in 0..2 {
+            drop(releases.begin(Box::new(|_| ())));
+            sleep(CHECK_INTERVAL * IDLE_CHECKS + CHECK_INTERVAL / 2).await;
+            assert!(releases.is_watched.load(Ordering::Acquire));
+            sleep(CHECK_INTERVAL).await;
+            assert!(!releases.is_watched.load(Ordering::Acquire));
+        }
+    }
 }

@@ -180,3 +180,15 @@ impl Dial {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 8.
+    #[test]
+    fn credentials_show_their_user_and_not_their_password() {
+        let shown = format!("{:?}", Credentials::new("shop", "secret"));
+        assert!(shown.contains("shop") && !shown.contains("secret"), "{shown}");
+    }
+}

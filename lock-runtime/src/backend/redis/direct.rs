@@ -380,3 +380,6 @@ impl fmt::Debug for Connections {
         write!(f, "Connections({:?})", self.address().map(|address| address.to_string()))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -131,9 +131,10 @@ impl Asker {
                     }
                 }
             }
+            let unanswered = &Unanswered::default();
             // Few: those of the slot that is on its way.
             let alone = importing.into_iter().map(|(index, claim)| async move {
-                let answer = answered_by(deadline.at(), pin!(self.extend_alone(claim))).await;
+                let answer = answered_by(deadline.at(), pin!(self.extend_alone(claim, unanswered))).await;
                 answer.map(|answer| (index, answer))
             });
             let together = async {
@@ -145,13 +146,14 @@ impl Asker {
                 self.extend_by_server(&claims, deadline, next).await
             };
             let (alone, (answers, resent)) = join(join_all(alone), together).await;
+            let resent = resent || unanswered.has_requests();
             (alone.into_iter().flatten().chain(indices.into_iter().zip(answers)).collect(), resent)
         })
     }
 
     /// One claim, along a route of its own.
-    async fn extend_alone(&self, claim: &Claim) -> Result<bool, StoreError> {
-        let asked = self.ask(Request::extend(claim, claim.ttl), &Unanswered::default(), &[]).await;
+    async fn extend_alone(&self, claim: &Claim, unanswered: &Unanswered) -> Result<bool, StoreError> {
+        let asked = self.ask(Request::extend(claim, claim.ttl), unanswered, &[]).await;
         match asked {
             Ok(Answer { value, .. }) => reply::parse_held(value),
             Err(Failure::Reply(error)) if reply::is_wrong_type(&error) => Ok(false),
@@ -232,5 +234,87 @@ impl Asker {
             }
         }
         wrong.is_some_and(|error| matches!(self.source.after_reply(route, link, &error), Next::Again(_)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::source::Source;
+    use super::super::tests::Step::{self, HangsUp, HangsUpLate, Holds, IsSilent, Says, SaysLate};
+    use super::super::tests::{
+        FORBIDS, IS_REPLICA, NOT_NOW, Scripted, TIMEOUT, WRONG_TYPE, claim, error, one_node, one_server,
+        unused_link,
+    };
+    use super::*;
+    use crate::backend::Backend as _;
+    use Renewal::{Done, DoneInDoubt, Failed, Lost};
+
+    const EXTENDS: Step = Says(":1");
+    const MOVED: Step = Says("-MOVED 15495 127.0.0.1:PORT");
+    const ASK: Step = Says("-ASK 15495 127.0.0.1:PORT");
+
+    #[derive(Debug, PartialEq)]
+    enum Renewal {
+        Done,
+        /// Another sending may still arrive.
+        DoneInDoubt,
+        Lost,
+        Failed,
+    }
+
+    async fn renewal(source: fn(u16) -> Source, steps: &[Step]) -> Renewal {
+        let (mut server, backend) = Scripted::start(source).await;
+        let extended = server.plays(steps, backend.extend_all(&[&claim("a")], TIMEOUT)).await;
+        match extended.answers[0] {
+            Ok(true) if extended.resent => DoneInDoubt,
+            Ok(true) => Done,
+            Ok(false) => Lost,
+            Err(_) => Failed,
+        }
+    }
+
+    /// Promise 5: one that arrives late would lengthen a key that is kept after its release.
+    #[tokio::test]
+    async fn a_sending_without_an_answer_is_repeated_and_not_forgotten() {
+        assert_eq!(renewal(one_server, &[EXTENDS]).await, Done);
+        assert_eq!(renewal(one_server, &[HangsUp, EXTENDS]).await, DoneInDoubt);
+        assert_eq!(renewal(one_node, &[MOVED, HangsUp, EXTENDS]).await, DoneInDoubt);
+        assert_eq!(renewal(one_node, &[ASK, ASK, HangsUp, ASK, EXTENDS]).await, DoneInDoubt);
+    }
+
+    /// Promise 9.
+    #[tokio::test]
+    async fn after_a_silence_the_first_answer_of_either_connection_counts() {
+        assert_eq!(renewal(one_server, &[IsSilent, EXTENDS]).await, DoneInDoubt);
+        assert_eq!(renewal(one_server, &[IsSilent, IS_REPLICA]).await, Failed);
+        assert_eq!(renewal(one_server, &[IsSilent, Holds, SaysLate(":1")]).await, DoneInDoubt);
+        assert_eq!(renewal(one_server, &[IsSilent, Holds, HangsUpLate, SaysLate(":1")]).await, DoneInDoubt);
+    }
+
+    /// Promise 5, promise 9: a redirection does not count.
+    #[tokio::test]
+    async fn a_node_in_trouble_is_asked_once_more() {
+        assert_eq!(renewal(one_node, &[NOT_NOW, NOT_NOW]).await, Failed);
+        assert_eq!(renewal(one_node, &[MOVED, NOT_NOW, MOVED, EXTENDS]).await, Done);
+        assert_eq!(renewal(one_node, &[NOT_NOW, MOVED, NOT_NOW]).await, Failed);
+    }
+
+    /// Promise 4.
+    #[tokio::test]
+    async fn the_node_that_imports_a_slot_says_what_became_of_a_lease() {
+        for (answer, outcome) in [(EXTENDS, Done), (Says(":0"), Lost), (WRONG_TYPE, Lost), (FORBIDS, Failed)]
+        {
+            assert_eq!(renewal(one_node, &[ASK, ASK, answer]).await, outcome);
+        }
+    }
+
+    /// Promise 5.
+    #[tokio::test(start_paused = true)]
+    async fn no_pause_outlasts_the_time_of_a_renewal() {
+        let (asker, claim) = (Asker { source: one_node(0), response_timeout: TIMEOUT }, claim("a"));
+        let refused = vec![(0, &claim, error("TRYAGAIN half moved"))];
+        let (link, deadline) = (unused_link(), AnswerDeadline::start(Duration::from_millis(1)));
+        let (again, _) = asker.extend_redirected(&link, refused, deadline, Detour::default()).await;
+        assert!(again.is_empty() && Instant::now() < deadline.at());
     }
 }

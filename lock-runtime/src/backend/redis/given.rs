@@ -379,7 +379,48 @@ impl SentRequest for GivenRequest {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+    use redis::{Pipeline, RedisFuture};
+    use tokio::time::sleep;
+
+    use super::super::tests::{claim, error};
     use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Answers a command after a second. Refuses every pipeline, and notes its size.
+    #[derive(Clone, Default)]
+    struct Unknown {
+        refusal: &'static str,
+        pipelines: Arc<Mutex<Vec<usize>>>,
+    }
+
+    impl ConnectionLike for Unknown {
+        fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
+            Box::pin(sleep(SECOND).map(|()| Ok(Value::Okay)))
+        }
+
+        fn req_packed_commands<'a>(
+            &'a mut self,
+            _: &'a Pipeline,
+            _: usize,
+            count: usize,
+        ) -> RedisFuture<'a, Vec<Value>> {
+            lock(&self.pipelines).push(count);
+            Box::pin(ready(Err(error(self.refusal))))
+        }
+
+        fn get_db(&self) -> i64 {
+            0
+        }
+    }
+
+    /// A request whose caller has left.
+    fn abandoned(given: &Given) -> Arc<dyn SentRequest> {
+        let unanswered = Unanswered::default();
+        assert!(given.ask(redis::cmd("SET"), &unanswered).now_or_never().is_none());
+        unanswered.requests().remove(0)
+    }
 
     /// Promise 3: only what can no longer arrive is given up by a clean-up.
     #[test]
@@ -389,5 +430,65 @@ mod tests {
         assert_eq!(settled_by(&Err(refused)), Settled::Answered);
         assert_eq!(settled_by(&Ok(Value::Nil)), Settled::Answered);
         assert_eq!(settled_by(&Err(ended)), Settled::ConnectionEnded);
+    }
+
+    /// Promise 3: until then, a connection of an unknown type may send it again.
+    #[tokio::test(start_paused = true)]
+    async fn a_request_without_a_caller_goes_on_until_it_is_answered() {
+        let given = Given::new(Unknown::default());
+        let request = abandoned(&given);
+        assert!(given.may_resend() && request.may_be_resent());
+        sleep(2 * SECOND).await;
+        assert!(!request.may_be_resent());
+        assert_eq!(request.settle(&claim("a"), Duration::ZERO).now_or_never(), Some(Settled::Answered));
+    }
+
+    /// Promise 3: the clean-up does not wait for an answer that cannot come.
+    #[test]
+    fn a_request_without_a_caller_ends_with_its_runtime() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let request = runtime.block_on(async { abandoned(&Given::new(Unknown::default())) });
+        drop(runtime);
+        assert_eq!(
+            request.settle(&claim("a"), Duration::ZERO).now_or_never(),
+            Some(Settled::ConnectionEnded)
+        );
+    }
+
+    /// Promise 5, promise 9.
+    #[tokio::test(start_paused = true)]
+    async fn a_pool_makes_one_connection_at_a_time_for_callers_that_have_left() {
+        let (sender, made) = std::sync::mpsc::channel();
+        let given = Given::pool(move || {
+            let sender = sender.clone();
+            sleep(SECOND).map(move |()| sender.send(()).map(|()| Unknown::default()))
+        });
+        for _ in 0..2 {
+            for _ in 0..3 {
+                assert!(given.send(redis::cmd("SET")).now_or_never().is_none());
+            }
+            sleep(2 * SECOND).await;
+            assert_eq!(made.try_iter().count(), 1);
+        }
+    }
+
+    /// Promise 9: no other trouble costs a pipeline for each lease from then on.
+    #[tokio::test(start_paused = true)]
+    async fn pipelines_are_split_once_several_claims_were_refused_for_their_slots() {
+        let claims = [&claim("a"), &claim("b")];
+        for (refusal, counts, sent) in [
+            ("CROSSSLOT several slots", [2, 2], vec![2, 1, 1, 1, 1]),
+            ("CROSSSLOT several slots", [1, 2], vec![1, 2, 1, 1]),
+            ("LOADING not yet", [2, 2], vec![2, 2]),
+        ] {
+            let connection = Unknown { refusal, ..Unknown::default() };
+            let given = Given::new(connection.clone());
+            for count in counts {
+                given
+                    .send_all(&claims[..count], vec![redis::cmd("EVAL"); count], Instant::now() + SECOND)
+                    .await;
+            }
+            assert_eq!(*lock(&connection.pipelines), sent, "{refusal}, {counts:?}");
+        }
     }
 }

@@ -239,3 +239,24 @@ impl RedisBackend {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use redis::{ErrorKind, ServerErrorKind};
+
+    use super::*;
+
+    /// Promise 9: a server that can grant nothing at the moment is not asked a second time, past the queue.
+    #[test]
+    fn another_form_of_a_request_is_tried_only_where_that_can_help() {
+        for (kind, helps) in [
+            (ServerErrorKind::ResponseError, true),
+            (ServerErrorKind::TryAgain, true),
+            (ServerErrorKind::BusyLoading, false),
+            (ServerErrorKind::ReadOnly, false),
+        ] {
+            let answer = Err(Failure::Reply(RedisError::from((ErrorKind::Server(kind), "no"))));
+            assert_eq!(is_refused(&answer).is_some(), helps, "{kind:?}");
+        }
+    }
+}

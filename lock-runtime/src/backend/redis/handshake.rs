@@ -370,3 +370,28 @@ fn knows_no_resp3(error: &RedisError) -> bool {
     let unknown = || error.to_string().to_lowercase().contains("unknown command");
     error.kind() == ErrorKind::RESP3NotSupported || error.code() == Some("NOPROTO") || unknown()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::super::link::tests::dial;
+    use super::*;
+
+    /// Promise 4.
+    #[test]
+    fn a_client_certificate_is_suggested_only_where_a_server_hangs_up_without_a_word_of_it() {
+        let handshake =
+            Handshake::new(Arc::new(dial(1, 1, None)), Expected::Standalone, None, Arc::default());
+        let tls =
+            ConnectionAddr::TcpTls { host: "shop".to_owned(), port: 1, insecure: false, tls_params: None };
+        for (kind, text, is_suggested) in [
+            (io::ErrorKind::ConnectionReset, "reset", true),
+            (io::ErrorKind::ConnectionReset, "CertificateRequired", false),
+            (io::ErrorKind::ConnectionRefused, "refused", false),
+        ] {
+            let error = handshake.failed(&tls, &io::Error::new(kind, text).into());
+            assert_eq!(error.to_string().contains("may want a client certificate"), is_suggested, "{error}");
+        }
+    }
+}

@@ -137,3 +137,20 @@ impl Health {
         loading.is_some_and(|(first, last)| last - first >= LOADING_TOO_LONG)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 9: after a gap it is another restart.
+    #[tokio::test(start_paused = true)]
+    async fn a_server_loads_for_too_long_after_a_second_without_a_gap() {
+        let health = Health::new(Arc::default(), None, Arc::default(), Arc::default());
+        let loading = redis::parse_redis_value(b"-LOADING data\r\n").unwrap().extract_error().unwrap_err();
+        for (pause, is_too_long) in [(0, false), (999, false), (1, true), (1_000, false)] {
+            tokio::time::advance(Duration::from_millis(pause)).await;
+            health.note_error(&loading);
+            assert_eq!(health.has_been_loading(), is_too_long, "after {pause} ms more");
+        }
+    }
+}

@@ -70,4 +70,11 @@ mod tests {
         assert_eq!(Hello::parse(&Value::Array(list.to_vec())), primary);
         assert_eq!(Hello::parse(&Value::Okay), Hello::default());
     }
+
+    /// Promise 4: a compatible server may answer with them.
+    #[test]
+    fn simple_strings_are_read_too() {
+        let answer = redis::parse_redis_value(b"%1\r\n+role\r\n+replica\r\n").unwrap();
+        assert_eq!(Hello::parse(&answer).role, Some(Role::Replica));
+    }
 }

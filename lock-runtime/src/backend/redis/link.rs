@@ -414,3 +414,6 @@ async fn ask_importing(
 fn error_reply(answer: Value) -> Result<Value, RequestError> {
     answer.extract_error().map_err(RequestError::Failed)
 }
+
+#[cfg(test)]
+pub(super) mod tests;

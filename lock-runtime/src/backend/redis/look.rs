@@ -143,3 +143,22 @@ fn text(value: &Value) -> Option<String> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 4: a share that ends at this moment has no holder. Texts are read in both forms of the protocol.
+    #[test]
+    fn only_shares_with_time_left_are_shown() {
+        let forms: [fn(String) -> Value; 2] =
+            [Value::SimpleString, |text| Value::BulkString(text.into_bytes())];
+        for form in forms {
+            let members = ["a", "999", "b", "1000", "c", "1001"].map(str::to_owned).map(form).to_vec();
+            let answer =
+                Value::Array(vec![Value::Int(1), Value::Int(1000), Value::Int(3), Value::Array(members)]);
+            let shares = Content::Shares(1, vec![("c".to_owned(), Duration::from_millis(1))]);
+            assert_eq!(parse_found(&answer).unwrap().unwrap().content, shares);
+        }
+    }
+}

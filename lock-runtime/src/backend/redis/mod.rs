@@ -32,6 +32,8 @@ mod scripts;
 mod sentinel;
 mod slot;
 mod source;
+#[cfg(test)]
+mod tests;
 mod tracking;
 mod turns;
 mod twice;

@@ -386,3 +386,68 @@ impl Drop for PipelineTask {
         drop(unsent);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::super::link::tests::willing_server;
+    use super::*;
+
+    /// A task that runs only when the test polls it.
+    async fn task() -> (Arc<Pipeliner>, PipelineTask) {
+        let client = redis::Client::open(format!("redis://{}", willing_server().await)).unwrap();
+        let config =
+            redis::AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        let connection = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
+        let health = Health::new(Arc::default(), None, Arc::default(), Arc::default());
+        let pipeliner = Arc::new(Pipeliner::new(Duration::from_secs(60), None));
+        let task = pipeliner.run(connection, Arc::new(health));
+        (pipeliner, task)
+    }
+
+    /// Promise 8: and it does not spin when all is sent.
+    #[tokio::test]
+    async fn the_task_waits_one_turn_for_more_requests_only_where_there_are_more_callers() {
+        for (callers, turns) in [(1, 1), (5, 2)] {
+            let (pipeliner, mut task) = task().await;
+            let _in_flight: Vec<_> = (0..callers).map(|_| pipeliner.enter()).collect();
+            let _answer = pipeliner.send(redis::cmd("PING"));
+            for _ in 0..turns {
+                assert!(pipeliner.has_queued());
+                (&mut task).now_or_never();
+            }
+            assert!(!pipeliner.has_queued() && !task.has_yielded);
+        }
+    }
+
+    /// Promise 5.
+    #[tokio::test]
+    async fn answers_are_handed_out_in_portions_until_they_were_held_for_too_long() {
+        let (_, mut task) = task().await;
+        task.sent.extend((0..10).map(|_| Sent {
+            answers: Box::pin(async { Ok(vec![Value::Okay; PORTION / 2]) }),
+            callers: (0..PORTION / 2).map(|_| Recipient::Awaiting(oneshot::channel().0)).collect(),
+        }));
+        let now = std::time::Instant::now();
+        // No time has passed since then, however slow the test is.
+        let just_now = now + Duration::from_secs(600);
+        for (held_since, left) in [(None, 8), (Some(just_now), 6), (now.checked_sub(HELD_AT_MOST), 0)] {
+            task.held_since = held_since;
+            assert_eq!(task.answer(&mut Context::from_waker(Waker::noop())), left > 0);
+            assert_eq!(task.sent.len(), left);
+        }
+    }
+
+    /// Promise 5: no request waits for a runtime that has ended.
+    #[tokio::test]
+    async fn without_its_task_the_connection_is_retired_and_requests_fail_at_once() {
+        let (pipeliner, task) = task().await;
+        let (health, queued) = (Arc::clone(&task.health), pipeliner.send(redis::cmd("PING")));
+        drop(task);
+        assert!(!health.is_usable());
+        for request in [queued, pipeliner.send(redis::cmd("PING"))] {
+            assert!(matches!(request.now_or_never(), Some(Err(RequestError::Failed(_)))));
+        }
+    }
+}

@@ -157,4 +157,24 @@ mod tests {
         assert!(!opinions.hear(1, at(2), Some(6)) && !opinions.hear(2, at(2), Some(6)));
         assert_eq!(opinions.candidates(), [at(1), at(2)]);
     }
+
+    /// Promise 9, promise 11: of five Sentinels that are set up again it takes three, and the name that most of them say.
+    #[tokio::test(start_paused = true)]
+    async fn two_of_five_are_no_majority() {
+        let mut opinions = Opinions::of(5);
+        assert!(opinions.hear(0, at(1), Some(6)));
+        tokio::time::advance(COUNTS_FOR).await;
+        assert!(!opinions.hear(0, at(2), Some(0)) && !opinions.hear(1, at(2), Some(0)));
+        assert!(opinions.hear(2, at(3), Some(0)));
+        assert_eq!(opinions.candidates(), [at(2), at(3)]);
+    }
+
+    /// Promise 9: the primary has a new address without a failover. The only Sentinel that still answers is believed.
+    #[tokio::test(start_paused = true)]
+    async fn the_present_configuration_needs_no_majority() {
+        let mut opinions = agreed(Some(6));
+        tokio::time::advance(COUNTS_FOR).await;
+        assert!(opinions.hear(0, at(2), Some(6)));
+        assert_eq!(opinions.primary(), Some(&at(2)));
+    }
 }

@@ -160,4 +160,27 @@ mod tests {
         tokio::time::advance(SLOW_FOR).await;
         assert_eq!(allowed(), Duration::from_millis(200));
     }
+
+    /// Promise 9.
+    #[tokio::test(start_paused = true)]
+    async fn a_late_timer_gives_as_much_extra_time_as_it_was_late() {
+        for (late, extra) in
+            [(LATE / 2, Duration::ZERO), (LATE, EXTRA_TIME), (EXTRA_TIME * 3, EXTRA_TIME * 3)]
+        {
+            let at = Instant::now();
+            tokio::time::advance(late).await;
+            assert_eq!(answered_by(at, pin!(std::future::pending::<()>())).await, None);
+            assert_eq!(at.elapsed(), late + extra);
+        }
+    }
+
+    /// Promise 9.
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_stops_answering_others_is_silent_one_interval_later() {
+        let (now, interval) = (Instant::now(), Duration::from_millis(10));
+        let never = pin!(std::future::pending::<()>());
+        let waited = answered_or_silent(now, now + interval, now + interval * 3, || 1, never).await;
+        assert!(matches!(waited, Waited::Silent));
+        assert_eq!(now.elapsed(), interval * 2);
+    }
 }

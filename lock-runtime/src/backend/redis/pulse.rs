@@ -119,4 +119,15 @@ mod tests {
         sleep(TIMEOUT / 4).await;
         assert!(pulse.next_beat().is_none());
     }
+
+    /// Promise 5.
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_come_one_by_one_start_it_too() {
+        let (pulse, _) = after(0).await;
+        for _ in 0..=BUSY {
+            assert!(pulse.next_beat().is_none());
+            yield_now().await;
+        }
+        assert!(pulse.next_beat().is_some());
+    }
 }

@@ -226,4 +226,28 @@ mod tests {
         releases.leave([Place(0)]);
         assert_eq!(due(&releases).await.len(), MOST);
     }
+
+    /// Promise 1, promise 11: a key that is to stay after its release stays as long at the new primary.
+    #[tokio::test(start_paused = true)]
+    async fn a_repeated_release_keeps_its_hold() {
+        let (releases, began, keep) = (server(), Instant::now(), Duration::from_secs(20));
+        UnderWay::begin(Arc::clone(&releases), Place(0), keep).answered(claim("kept"));
+        // The first one is just still remembered.
+        advance(REMEMBERED_FOR).await;
+        release(&releases, 0).answered(claim("deleted"));
+        releases.leave([Place(0)]);
+        let kept: Vec<_> = releases.undone.due().await.iter().map(|release| release.kept_until).collect();
+        assert_eq!(kept, [Some(began + keep), None]);
+    }
+
+    /// Promise 3, promise 11: the release of a dropped guard is repeated too, if it has released anything.
+    #[tokio::test(start_paused = true)]
+    async fn a_detached_release_is_repeated() {
+        let releases = server();
+        for (key, outcome) in [("done", DetachedOutcome::Done), ("lost", DetachedOutcome::Lost)] {
+            release(&releases, 0).detached(claim(key), Box::new(|_| {}))(outcome);
+        }
+        releases.leave([Place(0)]);
+        assert_eq!(due(&releases).await, ["done"]);
+    }
 }

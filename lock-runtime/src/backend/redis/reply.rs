@@ -386,6 +386,7 @@ mod tests {
                 ErrorClass::WrongServer,
             ),
             ("MASTERDOWN Link with MASTER is down", ErrorClass::WrongServer),
+            ("ERR Error running script: @user_script: 3: -MASTERDOWN Link is down", ErrorClass::WrongServer),
             ("CLUSTERDOWN The cluster is down", ErrorClass::WrongServer),
             ("MOVED 866 127.0.0.1:7002", ErrorClass::WrongServer),
             ("ASK 866 127.0.0.1:7002", ErrorClass::WrongServer),
@@ -415,6 +416,7 @@ mod tests {
             ("NOPERM this user has no permissions to run the 'set' command", true),
             ("OOM command not allowed when used memory > 'maxmemory'.", true),
             ("OOM command not allowed. script: 1a2b, on @user_script:3.", false),
+            ("OOM command not allowed. script: 1a2b", false),
             ("ERR unknown command 'EVALSHA', with args beginning with: ", true),
             ("ERR wrong number of arguments for 'set' command", true),
             ("ERR max number of clients reached", true),
@@ -449,5 +451,43 @@ mod tests {
         ] {
             assert!(!parse_undo(Err(error(forbidden)), 1).unwrap(), "{forbidden}");
         }
+    }
+
+    /// Promise 9: each of these has a remedy of its own.
+    #[test]
+    fn no_refusal_is_taken_for_another() {
+        let replies = [
+            "NOPERM this user has no permissions to run the 'set' command",
+            "ERR This instance has cluster support disabled",
+            "LOADING Redis is loading the dataset in memory",
+            "ERR WAIT cannot be used with replica instances. Please also note",
+            "MOVED 866 127.0.0.1:7002",
+        ];
+        for (index, reply) in replies.into_iter().enumerate() {
+            let value = Parser::new().parse_value(format!("-{reply}\r\n").as_bytes()).unwrap();
+            let error = &error(reply);
+            let is = [
+                is_forbidden(error),
+                is_no_node(error),
+                is_loading(error),
+                is_wait_of_replica(error),
+                is_sent_on(&value),
+            ];
+            assert_eq!(is, [0, 1, 2, 3, 4].map(|other| other == index), "{reply}");
+        }
+    }
+
+    /// Promise 4: scripts count from 1.
+    #[test]
+    fn a_release_of_several_keys_names_the_first_that_was_lost() {
+        assert_eq!(parse_release(&Value::Array(vec![Value::Int(2), Value::Int(3)])).unwrap(), Some(1));
+    }
+
+    /// Promise 4.
+    #[test]
+    fn an_extension_that_too_few_replicas_have_is_no_refusal() {
+        let too_few = StoreError::new(StoreErrorKind::NotReplicated, "too few");
+        let reported = refused(&unacknowledged(&too_few));
+        assert_eq!((reported.kind(), reported.to_string()), (too_few.kind(), too_few.to_string()));
     }
 }

@@ -291,4 +291,33 @@ mod tests {
             assert_eq!(shares_slot(&key), together, "{key:?} and {:?}", fence_key(&key));
         }
     }
+
+    /// Promise 4, promise 9: a turn may have given the lock up before, and does not wait for a queue at another node.
+    #[tokio::test]
+    async fn some_answers_mean_more_to_a_turn() {
+        use super::super::tests::{claim, error};
+        let (claim, turns) = (claim("a"), &super::super::turns::Turns::new().unwrap());
+        let runtime = tokio::runtime::Handle::current();
+        let turn = Turn { turns, runtime, gives_up: Some(&claim), asks: None, since: 0 };
+        let (turn, half_moved) = (Request::turn(&claim, &turn), error("TRYAGAIN half moved"));
+        assert!(turn.may_have_met_itself(&Value::Int(0)) && !turn.may_have_met_itself(&Value::Int(1)));
+        assert!(turn.does_without(&half_moved) && !turn.does_without(&error("MOVED 1 a:1")));
+        assert!(!Request::set(&claim).does_without(&half_moved));
+    }
+
+    /// Promise 2, promise 8.
+    #[test]
+    fn long_keys_and_tokens_are_sent_whole() {
+        let long = &*"x".repeat(200);
+        let claim = |key: &str, token: &str| Claim { token: token.into(), ..super::super::tests::claim(key) };
+        let parts = |request: Request<'_>| -> Vec<String> {
+            let sent = redis::parse_redis_value(&request.command(By::Hash).get_packed_command());
+            redis::from_redis_value_ref(&sent.unwrap()).unwrap()
+        };
+        for [key, token, next] in [[long, "b", "c"], ["a", long, "c"], ["a", "b", long]] {
+            let (holder, waiter) = (claim(key, token), claim(key, next));
+            assert_eq!(parts(Request::release(&holder, Duration::ZERO))[3..], [key, token]);
+            assert_eq!(parts(Request::hand_over(&holder, &waiter, false))[3..6], [key, token, next]);
+        }
+    }
 }

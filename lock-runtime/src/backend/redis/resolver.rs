@@ -181,4 +181,13 @@ mod tests {
         assert!(!in_pool("localhost".to_owned(), 1).await.unwrap().is_empty());
         assert!(in_pool("no\0host".to_owned(), 1).await.is_err());
     }
+
+    /// Promise 9.
+    #[tokio::test]
+    async fn a_look_up_whose_thread_has_died_is_not_joined() {
+        let (resolver, result) = (Resolver::default(), watch::channel(None).1);
+        let began = Instant::now() + Duration::from_secs(60);
+        lock(&resolver.0).push(RunningLookUp { host: "localhost".to_owned(), port: 1, began, result });
+        assert!(resolver.resolve("localhost", 1).await.is_ok());
+    }
 }

@@ -93,3 +93,21 @@ impl Runtimes {
         connecting
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 5: memory does not grow with the number of runtimes that there ever were.
+    #[test]
+    fn a_runtime_without_a_connection_is_kept_only_while_it_connects() {
+        let all = [(); 3].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let [busy, idle, new] = all.each_ref().map(|runtime| runtime.handle().id());
+        let runtimes = Runtimes::default();
+        let _connecting = runtimes.connecting(busy).try_lock_owned().unwrap();
+        for (runtime, has_to_wait) in [(idle, false), (new, false), (busy, true)] {
+            assert_eq!(runtimes.connecting(runtime).try_lock().is_err(), has_to_wait);
+        }
+        assert_eq!(lock(&runtimes.0).iter().map(|entry| entry.runtime).collect::<Vec<_>>(), [busy, new]);
+    }
+}

@@ -274,3 +274,6 @@ impl Drop for Heard<'_> {
         self.0.store(false, Ordering::Relaxed);
     }
 }
+
+#[cfg(test)]
+mod tests;

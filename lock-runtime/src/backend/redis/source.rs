@@ -289,3 +289,6 @@ pub(super) fn is_wrong_server(link: &Link, error: &RedisError) -> bool {
         ErrorClass::Refused => false,
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests;

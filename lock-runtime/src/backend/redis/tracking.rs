@@ -172,6 +172,10 @@ impl AsyncPushSender for Pushes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::Unanswered;
+    use crate::backend::redis::DialSettings;
+    use crate::backend::tests::Refusing;
+    use crate::backend::ticket::{FREE_FOR, SHORT};
 
     /// Promise 5: memory does not grow with the number of keys that were ever waited for.
     #[test]
@@ -182,5 +186,20 @@ mod tests {
             drop(tracking.watch(&[key], None));
         }
         assert!(tracking.watchers().is_empty());
+    }
+
+    /// Promise 10.
+    #[tokio::test(start_paused = true)]
+    async fn the_first_waiter_is_woken_by_the_message_that_its_lock_is_free() {
+        let dial = Dial::new("redis://localhost".parse().unwrap(), DialSettings::default()).with_turns();
+        let lease = Arc::<Refusing>::default().lease(SHORT);
+        let ticket = dial.turns().unwrap().place(lease.claim(), &Unanswered::default());
+        let releases = Arc::new(RecentReleases::new(dial.undone()));
+        let pushes =
+            Pushes { tracking: Arc::default(), ended: Arc::default(), dial: Arc::new(dial), releases };
+        pushes.tracking.node.set(String::new()).unwrap();
+        let woken = pushes.tracking.watch(&lease.claim().keys, Some(&ticket));
+        pushes.read(&[Value::Nil, Value::BulkString(format!("free {}", ticket.token()).into_bytes())]);
+        assert!(tokio::time::timeout(FREE_FOR * 2, woken).await.is_ok());
     }
 }

@@ -366,21 +366,162 @@ impl Turned {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::time::{advance, timeout};
+
     use super::*;
+    use crate::backend::ticket::News;
+    use crate::error::StoreErrorKind;
     use crate::options::Mode;
     use crate::util::OneOrMany;
+
+    const KEY: &str = "lock:a";
+    const MS: Duration = Duration::from_millis(1);
+
+    fn claim(token: &str) -> Claim {
+        let (keys, token) = (OneOrMany::one(KEY.into()), token.into());
+        Claim { keys, token, ttl: Duration::from_secs(1), mode: Mode::Exclusive, fence: None }
+    }
+
+    /// Asks with the token `own`, and is answered these numbers, and perhaps the value of the key.
+    fn answer(turns: &Turns, gives_up: Option<&Claim>, numbers: &[i64], value: Option<&str>) -> Arc<Ticket> {
+        let claim = &claim("own");
+        let ticket = turns.place(claim, &Unanswered::default());
+        let asks = Some(Asking { claim, ticket: &ticket, asked: Moment::now(), waits: true, dead: &[] });
+        let mut parts: Vec<_> = numbers.iter().copied().map(Value::Int).collect();
+        if let Some(value) = value {
+            parts.extend([Value::Int(value.len().try_into().unwrap()), Value::BulkString(value.into())]);
+        }
+        let turn = Turn { turns, runtime: Handle::current(), gives_up, asks, since: 0 };
+        assert!(turn.attempt(&Value::Array(parts), None).unwrap().is_some());
+        ticket
+    }
+
+    /// A lock that was handed on while so many other processes wait, 50 ms before it is to be left free.
+    fn handed_on(turns: &Turns, waiting: i64) -> WantedLock {
+        answer(turns, Some(&claim("before")), &[0, waiting, 1_000, 1_150], None);
+        turns.take_wanted("own").unwrap()
+    }
 
     /// Promise 5: memory does not grow with the number of those who have ever waited.
     #[test]
     fn places_of_those_who_have_left_are_forgotten() {
         let turns = Turns::new().unwrap();
         for n in 0..10_000 {
-            let (keys, token) = (OneOrMany::one("lock:a".into()), n.to_string().into());
-            let claim =
-                Claim { keys, token, ttl: Duration::from_secs(1), mode: Mode::Exclusive, fence: None };
-            drop(turns.place(&claim, &Unanswered::default()));
+            drop(turns.place(&claim(&n.to_string()), &Unanswered::default()));
         }
         let room = lock(&turns.places).capacity();
         assert!(room < 100, "room for {room} places");
+    }
+
+    /// Promise 10.
+    #[test]
+    fn each_of_many_waiters_hears_of_its_grant() {
+        let turns = Turns::new().unwrap();
+        let place = |n: usize| turns.place(&claim(&n.to_string()), &Unanswered::default());
+        for ticket in std::array::from_fn::<_, 100, _>(place) {
+            turns.grant(ticket.token(), 0, 0);
+            assert!(ticket.worth_asking(&News::default()).now_or_never().is_some());
+        }
+    }
+
+    /// Promise 10.
+    #[tokio::test]
+    async fn a_lock_is_released_through_the_queue_if_others_waited_at_its_grant() {
+        for (waiting, is_wanted) in [(0, false), (1, true)] {
+            let turns = Turns::new().unwrap();
+            answer(&turns, None, &[0, waiting, 1_000, 1_000], None);
+            assert_eq!(turns.is_wanted("own"), is_wanted);
+        }
+    }
+
+    /// Promise 10.
+    #[tokio::test(start_paused = true)]
+    async fn a_lock_stays_in_its_process_until_others_wait_or_it_is_to_be_left_free() {
+        for (waiting, after, stays) in [(0, 49, true), (0, 50, false), (1, 0, false)] {
+            let lock = handed_on(&Turns::new().unwrap(), waiting);
+            advance(MS * after).await;
+            assert_eq!(lock.stays_here(), stays, "{waiting} wait, after {after} ms");
+        }
+    }
+
+    /// Promise 10: whichever of the two tokens it has seen.
+    #[tokio::test(start_paused = true)]
+    async fn a_process_that_comes_during_a_hand_over_is_not_passed_over() {
+        for (seen, is_waited_for) in [("of another lock", false), ("own", true), ("next", true)] {
+            let turns = Turns::new().unwrap();
+            let lock = handed_on(&turns, 0);
+            turns.note_wanted(seen, 0);
+            turns.note_stay(lock, "own", "next");
+            let next = turns.take_wanted("next").unwrap();
+            assert_eq!((next.by_others, next.stays_here()), (is_waited_for, !is_waited_for), "{seen}");
+            assert_eq!(next.since, 1_000);
+        }
+    }
+
+    /// Promise 5: anyone can publish that a lock is wanted. Old news makes room, and a flood meets a limit.
+    #[tokio::test(start_paused = true)]
+    async fn only_so_many_wanted_locks_are_remembered() {
+        let turns = Turns::new().unwrap();
+        let lock = handed_on(&turns, 0);
+        turns.note_wanted("old", 0);
+        advance(REMEMBERED_FOR).await;
+        turns.note_stay(lock, "own", "young");
+        assert!(turns.is_wanted("old"), "there is room");
+        let young = WantedLock { noted: Instant::now(), ..lock };
+        turns.wanted().extend((2..8 * REMEMBERED).map(|n| (n.to_string().into(), young)));
+        turns.note_wanted("last", 0);
+        turns.note_wanted("too many", 0);
+        let known = ["old", "young", "last", "too many"].map(|token| turns.is_wanted(token));
+        assert_eq!(known, [false, true, true, false]);
+    }
+
+    /// Promise 9: the account may have been given the permission meanwhile.
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_is_reported_once_and_believed_for_a_while() {
+        let turns = Turns::new().unwrap();
+        for is_news in [true, false] {
+            turns.note_refusal(StoreError::new(StoreErrorKind::Refused, "no"));
+            assert_eq!(turns.take_refusal().is_some(), is_news);
+            advance(REFUSED_FOR / 2).await;
+            assert!(turns.are_refused());
+            advance(REFUSED_FOR / 2).await;
+            assert!(!turns.are_refused());
+        }
+    }
+
+    /// Promise 10.
+    #[tokio::test(start_paused = true)]
+    async fn a_lock_is_left_free_more_often_after_a_holder_that_is_in_no_queue() {
+        for (informed, stretch) in [(1, STRETCH), (0, SHORT_STRETCH)] {
+            let turns = Turns::new().unwrap();
+            answer(&turns, None, &[1, 500, 1_000, 0, informed], Some("other"));
+            assert_eq!((turns.stretch(KEY), turns.stretch("lock:b")), (stretch, STRETCH));
+            advance(LATELY).await;
+            assert_eq!(turns.stretch(KEY), STRETCH);
+        }
+    }
+
+    /// Promise 5, promise 10.
+    #[tokio::test(start_paused = true)]
+    async fn only_outsiders_that_were_met_lately_take_room() {
+        let turns = Turns::new().unwrap();
+        turns.note_outsider(&KEY.into());
+        advance(LATELY).await;
+        (0..100).for_each(|n| turns.note_outsider(&n.to_string().into()));
+        let met = lock(&turns.met_outsider);
+        assert!(met.len() == 100 && !met.contains_key(KEY));
+    }
+
+    /// Promise 10: the answer names no holder then, and the moment for which the lock is free.
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_in_the_queue_looks_when_the_lock_was_left_free() {
+        for (left, before, value, looks) in
+            [(10, 0, None, true), (10, 1, None, false), (10, 0, Some("other"), false), (500, 0, None, false)]
+        {
+            let ticket = answer(&Turns::new().unwrap(), None, &[1, left, 1_000, before, 1], value);
+            let woken = timeout(FREE_FOR * 2, ticket.worth_asking(&News::default())).await;
+            assert_eq!(woken.is_ok(), looks, "{left}, {before}, {value:?}");
+        }
     }
 }

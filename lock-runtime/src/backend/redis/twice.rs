@@ -62,3 +62,25 @@ where
         deadline.error()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::time::{pause, sleep};
+
+    use super::super::tests::{Scripted, TIMEOUT, one_server};
+    use super::*;
+
+    /// Promise 9.
+    #[tokio::test]
+    async fn the_end_of_a_silent_link_is_no_answer() {
+        let (_server, backend) = Scripted::start(one_server).await;
+        let links = backend.asker.source.probe(AnswerDeadline::start(TIMEOUT)).await.unwrap();
+        pause();
+        let first = sleep(TIMEOUT / 2).map(|()| Err("ended"));
+        let second = sleep(TIMEOUT * 3 / 4).map(|()| Some(Ok("answer")));
+        let again = Again { send: second, is_answer: Result::is_ok };
+        let answer = first_answer(&links[0], AnswerDeadline::start(TIMEOUT), first, again).await;
+        assert_eq!(answer.unwrap(), (Ok("answer"), true));
+    }
+}

@@ -357,6 +357,36 @@ mod impatient_callers {
         assert!(woken(&key.queue.note_refusal(reader, false, key.now)).is_empty());
         assert_eq!(woken(&key.give_up(reader)), [writer.id]);
     }
+
+    /// Promise 5: they do not sleep with it.
+    #[test]
+    fn are_woken_when_the_head_goes_to_sleep() {
+        let mut key = Key::new();
+        let head = key.head(patient());
+        let caller = key.waiter(impatient());
+        assert_eq!(woken(&key.queue.note_sleep(head, None, true, key.now)), [caller.id]);
+        assert!(key.is_busy(&caller));
+    }
+
+    /// Promise 4: the refusal before it is old, and the key may be free.
+    #[test]
+    fn are_joined_by_those_whose_wait_is_over_while_the_store_is_asked_again() {
+        let mut key = Key::new();
+        let head = key.head(patient());
+        let (early, late) = (key.waiter(patient()), key.waiter(patient()));
+        key.queue.note_refusal(head, true, key.now).notify();
+        assert!(key.queue.end_wait(early.id, key.now).is_some());
+        key.queue.note_asked(head);
+        assert!(key.queue.end_wait(late.id, key.now).is_none());
+    }
+
+    /// Promise 4: `Busy` names the holder, also where the store is not asked.
+    #[test]
+    fn learn_who_holds_the_key_in_this_process() {
+        let mut key = Key::new();
+        let (_holder, lease) = key.holder();
+        assert!(matches!(key.queue.refusal(key.now), Refused::Busy(Some(named)) if *named == lease.holder()));
+    }
 }
 
 mod shared_callers {
@@ -472,6 +502,17 @@ mod shared_callers {
         assert!(woken(&key.queue.note_refusal(alongside, true, key.now)).is_empty());
         assert!(woken(&key.queue.note_failure(alongside, &timeout())).is_empty());
         assert_eq!(key.waits(&waiter), Some(OVERDUE));
+    }
+
+    /// Promise 10: those who would only be refused cost the store nothing.
+    #[test]
+    fn are_not_joined_by_a_writer_or_by_a_reader_that_was_refused() {
+        for caller in [patient(), Caller { may_ask_alongside: false, ..shared(patient()) }] {
+            let mut key = Key::new();
+            shared_head(&mut key);
+            let waiter = key.waiter(caller);
+            assert_eq!(key.waits(&waiter), Some(OVERDUE));
+        }
     }
 }
 
@@ -630,6 +671,20 @@ mod taking_over {
         let (holder, _lease) = key.holder();
         key.queue.note_release(holder, key.now).notify();
         key.head(Caller { patience: Duration::ZERO, ..impatient() });
+    }
+
+    /// Promise 10: the late release of a lost lease neither opens the turn of its successor nor hands it on.
+    #[test]
+    fn leaves_the_old_holder_no_turn_to_release() {
+        let mut key = Key::new();
+        let (old, lost) = key.holder();
+        lost.is_lost.store(true, Ordering::Relaxed);
+        let (_successor, _lease) = key.holder();
+        let waiter = key.waiter(patient());
+        key.queue.note_release(old, key.now).notify();
+        assert!(key.queue.next(old).is_none());
+        assert_eq!(key.queue.call(old, waiter.id, "late", key.now).unclaimed, Some("late"));
+        assert_eq!(key.waits(&waiter), Some(MINUTE));
     }
 }
 
@@ -954,6 +1009,19 @@ mod the_lookout {
         let (first, _lease) = holds(&mut key, &waiters[0]);
         key.pass(PATIENCE);
         assert_eq!(woken(&key.give_up(first)), [waiters[1].id, waiters[2].id, waiters[4].id]);
+    }
+
+    /// Promise 10: it counts as stopped when it is a whole interval late.
+    #[test]
+    fn may_be_a_little_late() {
+        for (halves, is_replaced) in [(3, false), (4, true)] {
+            let (mut key, holder, waiters, _lease) = busy_key();
+            drop(key.give_up(holder));
+            let interval = key.waits(&waiters[4]).unwrap();
+            let (first, _lease) = holds(&mut key, &waiters[0]);
+            key.pass(interval * halves / 2);
+            assert_eq!(key.give_up(first).lookout.is_some(), is_replaced);
+        }
     }
 }
 

@@ -108,3 +108,13 @@ fn a_password_is_never_shown() {
         refusal(url);
     }
 }
+
+/// Promise 11: Sentinels with `requirepass` have a password and no user.
+#[test]
+fn sentinels_may_have_a_password_alone() {
+    let Address::Sentinel(address) = parse("redis+sentinel://s1/locks?sentinel_password=pw") else {
+        panic!()
+    };
+    let settings = address.sentinels[0].redis_settings();
+    assert_eq!((settings.username(), settings.password()), (None, Some("pw")));
+}

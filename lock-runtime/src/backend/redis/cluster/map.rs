@@ -175,4 +175,20 @@ mod tests {
         assert_eq!(read("[2001:db8::1]:6380").as_deref(), Some("2001:db8::1|6380"));
         assert_eq!(read("nonsense"), None);
     }
+
+    /// Promise 11: a node is found by its name, and by its address if it has none.
+    #[test]
+    fn a_node_without_a_name_has_an_address() {
+        let bulk = |text: &str| Value::BulkString(text.as_bytes().to_vec());
+        for (host, more, found) in [
+            (bulk("?"), Value::Map(vec![(bulk("ip"), bulk("10.0.0.1"))]), "10.0.0.1"),
+            (bulk("?"), Value::Array(vec![bulk("ip"), bulk("10.0.0.1")]), "10.0.0.1"),
+            (bulk("?"), Value::Array(vec![]), ""),
+            (Value::SimpleString("redis".to_owned()), Value::Array(vec![]), "redis"),
+        ] {
+            let owner = Value::Array(vec![host, Value::Int(6379), bulk("id"), more]);
+            let range = parse_range(&Value::Array(vec![Value::Int(0), Value::Int(1), owner]));
+            assert_eq!(range.unwrap().owner, (found.to_owned(), 6379));
+        }
+    }
 }

@@ -377,3 +377,6 @@ async fn reached(
         sleep(backoff.pause()).await;
     }
 }
+
+#[cfg(test)]
+mod tests;

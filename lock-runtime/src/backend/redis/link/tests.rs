@@ -1,0 +1,210 @@
+//! A link to a scripted server. Tests of other modules use that server too.
+
+use std::sync::mpsc;
+
+use redis::aio::ConnectionLike;
+use redis::{Pipeline, RedisFuture};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+
+use super::super::detached::DetachedReleases;
+use super::super::dial::{AskForCredentials, Dial, DialSettings};
+use super::super::handshake::{Expected, Handshake};
+use super::*;
+use crate::options::Mode;
+use crate::util::OneOrMany;
+
+/// A server on this runtime. It answers each command with what `reply` makes of its words; with nothing if that is empty.
+pub(crate) async fn server(reply: impl Fn(&str) -> String + Clone + Send + 'static) -> ConnectionAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, reply.clone()));
+        }
+    });
+    ConnectionAddr::Tcp("127.0.0.1".to_owned(), port)
+}
+
+async fn serve(mut stream: TcpStream, reply: impl Fn(&str) -> String) -> redis::RedisResult<()> {
+    stream.set_nodelay(true)?;
+    #[allow(clippy::default_trait_access, reason = "`redis` does not export the type")]
+    let mut decoder = Default::default();
+    loop {
+        let command = redis::parse_redis_value_async(&mut decoder, &mut stream).await?;
+        let words: Vec<String> = redis::from_redis_value(command)?;
+        let answer = reply(&words.join(" "));
+        if !answer.is_empty() {
+            stream.writable().await?;
+            stream.try_write(format!("{answer}\r\n").as_bytes())?;
+        }
+    }
+}
+
+/// A server without replicas, which answers `SAY reply` with the reply and agrees to all else.
+pub(crate) async fn willing_server() -> ConnectionAddr {
+    server(|command| match command.split_once(' ') {
+        Some(("SAY", reply)) => reply.to_owned(),
+        Some(("WAIT", _)) => ":0".to_owned(),
+        _ => ":1".to_owned(),
+    })
+    .await
+}
+
+/// Until this is dropped, a paused clock does not jump while the test waits for a socket.
+pub(crate) fn hold_clock() -> mpsc::Sender<()> {
+    let (held, end) = mpsc::channel();
+    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_secs(60)));
+    held
+}
+
+/// With these timeouts in milliseconds.
+pub(crate) fn dial(response: u64, connect: u64, credentials: Option<AskForCredentials>) -> Dial {
+    let [response_timeout, connect_timeout] = [response, connect].map(Duration::from_millis);
+    let settings = DialSettings { connect_timeout, response_timeout, credentials, ..DialSettings::default() };
+    Dial::new("redis://127.0.0.1".parse().unwrap(), settings)
+}
+
+async fn open(address: &ConnectionAddr, expected: Expected, replicas: Option<u32>) -> Link {
+    let acknowledged = replicas.map(|wanted| Arc::new(Acknowledged::new(wanted, Duration::from_secs(1))));
+    let dial = Arc::new(dial(60_000, 60_000, None));
+    let handshake = Arc::new(Handshake::new(dial, expected, acknowledged, Arc::default()));
+    handshake.open(address, &Handle::current()).await.unwrap()
+}
+
+async fn link(replicas: Option<u32>) -> Link {
+    open(&willing_server().await, Expected::Standalone, replicas).await
+}
+
+fn say(reply: &str) -> Cmd {
+    redis::cmd("SAY").arg(reply).clone()
+}
+
+fn claim() -> Claim {
+    let (keys, ttl) = (OneOrMany::one(Arc::from("key")), Duration::from_secs(30));
+    Claim { keys, token: Arc::from("token"), ttl, mode: Mode::Exclusive, fence: None }
+}
+
+/// A connection of an unknown type, which always has this reply.
+#[derive(Clone)]
+struct Resending(&'static str);
+
+impl ConnectionLike for Resending {
+    fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
+        Box::pin(std::future::ready(redis::parse_redis_value(format!("{}\r\n", self.0).as_bytes())))
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        _: &'a Pipeline,
+        _: usize,
+        _: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        unreachable!("no pipeline is sent")
+    }
+
+    fn get_db(&self) -> i64 {
+        0
+    }
+}
+
+/// Promise 3: where a request may have been sent twice, another server may have granted the first one.
+#[tokio::test]
+async fn an_error_needs_a_clean_up_unless_it_proves_that_nothing_was_done() {
+    let own = link(None).await;
+    for (reply, sent_once, sent_twice) in
+        [("-NOPERM no", false, false), ("-READONLY no", false, true), ("-ERR proxy timeout", true, true)]
+    {
+        let given = Link::given(Given::new(Resending(reply)));
+        for (link, needs_clean_up) in [(&own, sent_once), (&given, sent_twice)] {
+            let unanswered = Unanswered::default();
+            assert!(link.send(say(reply), Sending::Alone, &unanswered).await.is_err());
+            assert_eq!(unanswered.has_requests(), needs_clean_up, "{reply}");
+        }
+    }
+}
+
+/// Promise 3.
+#[tokio::test]
+async fn a_request_is_undone_only_by_a_release_at_a_server_that_cannot_be_replaced() {
+    for (expected, reply, settled) in [
+        (Expected::Standalone, ":1", Settled::Undone),
+        (Expected::Standalone, "-READONLY no", Settled::Answered),
+        (Expected::Watched, ":1", Settled::Answered),
+        (Expected::ClusterNode, ":1", Settled::Answered),
+    ] {
+        let address =
+            server(move |command| if command.starts_with("EVAL") { reply } else { "+OK" }.to_owned());
+        let link = open(&address.await, expected, None).await;
+        assert_eq!(link.0.settle(&claim(), Duration::ZERO).await, settled, "{expected:?}, {reply}");
+    }
+}
+
+/// Promise 3.
+#[tokio::test]
+async fn a_detached_release_is_sent_and_reports_its_answer() {
+    let (link, (report, mut outcomes)) = (link(None).await, tokio::sync::mpsc::unbounded_channel());
+    let release = DetachedReleases::default().begin(Box::new(move |outcome| report.send(outcome).unwrap()));
+    link.send_detached(say(":1"), release);
+    assert!(outcomes.recv().await == Some(DetachedOutcome::Done));
+}
+
+/// Promise 1, promise 4: however it is sent.
+#[tokio::test]
+async fn without_replicas_a_refusal_is_believed_and_a_grant_is_not() {
+    let (link, unanswered) = (link(Some(1)).await, Unanswered::default());
+    for sending in [Sending::Alone, Sending::Together, Sending::Asking] {
+        let grant = link.send(say(":1"), sending, &unanswered).await;
+        assert!(matches!(grant, Err(RequestError::Unacknowledged(..))), "{sending:?}");
+        let refusal = link.send(say(":0"), sending, &unanswered).await;
+        assert!(matches!(refusal, Ok(Value::Int(0))), "{sending:?}");
+    }
+    let deadline = AnswerDeadline::start(Duration::from_secs(60));
+    let answers = link.send_all(&[&claim(), &claim()], vec![say(":1"), say(":0")], deadline).await;
+    assert!(matches!(answers[..], [Err(_), Ok(Value::Int(0))]), "{answers:?}");
+}
+
+/// Promise 9: late, because it answers nothing while it waits; but in time for another one to answer.
+#[tokio::test]
+async fn one_that_waits_for_replicas_or_was_slow_counts_as_silent_later() {
+    let now = Instant::now();
+    let patience = |link: &Link| (link.probe_at(now, now + Duration::from_secs(12)) - now).as_secs();
+    assert_eq!(patience(&link(Some(1)).await), 9);
+    let plain = link(None).await;
+    assert_eq!(patience(&plain), 4);
+    plain.note_slow();
+    assert_eq!(patience(&plain), 9);
+}
+
+/// Promise 5: a pipeline counts as one answer.
+#[tokio::test]
+async fn a_few_requests_go_alone_and_the_rest_of_a_crowd_together() {
+    let (link, unanswered) = (link(None).await, Unanswered::default());
+    for (requests, exchanges) in [(3, 3), (20, 9), (3, 3)] {
+        let before = link.answers();
+        let sent = (0..requests).map(|_| link.send(say(":1"), Sending::Together, &unanswered));
+        assert!(join_all(sent).await.iter().all(Result::is_ok));
+        assert_eq!(link.answers() - before, exchanges, "{requests} requests");
+    }
+}
+
+/// Promise 9: a firewall that has forgotten one connection has forgotten the idle ones too.
+#[tokio::test]
+async fn only_a_silent_connection_takes_the_idle_ones_with_it() {
+    let (address, dial) = (willing_server().await, Arc::new(dial(60_000, 60_000, None)));
+    let handshake = Arc::new(Handshake::new(dial, Expected::Standalone, None, Arc::default()));
+    let open = async || handshake.open(&address, &Handle::current()).await.unwrap();
+    let (idle, busy, silent) = (open().await, open().await, open().await);
+    open().await.retire();
+    assert!(idle.is_usable());
+
+    let unanswered = Unanswered::default();
+    let mut request = Box::pin(busy.send(say(""), Sending::Alone, &unanswered));
+    assert!(futures_util::FutureExt::now_or_never(&mut request).is_none());
+    silent.health().unwrap().set_replacing(true);
+    silent.retire();
+    assert!(!idle.is_usable() && busy.is_usable());
+
+    drop((request, silent));
+    assert!(busy.is_usable(), "each silent one counts once");
+}

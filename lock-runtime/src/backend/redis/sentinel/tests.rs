@@ -1,0 +1,96 @@
+#![cfg(unix)]
+
+use tokio::time::advance;
+
+use super::super::dial::DialSettings;
+use super::super::source::tests::{MS, Scripted, WITHIN, at, dial};
+use super::*;
+
+fn array(words: &[&str]) -> String {
+    String::from_utf8(redis::Cmd::new().arg(words).get_packed_command()).unwrap()
+}
+
+/// The answer of a Sentinel that names the server at this port. The port is its epoch too.
+fn answer(command: &str, port: &str) -> String {
+    match command.split_once(' ') {
+        Some(("SENTINEL", "MASTER locks")) => array(&["name", "locks", "config-epoch", port]),
+        Some(("SENTINEL", _)) => array(&["redis", port]),
+        Some(("SUBSCRIBE", channel)) => array(&["subscribe", channel, "1"]),
+        _ => "+OK\r\n".to_owned(),
+    }
+}
+
+fn sentinels(addresses: Vec<ConnectionAddr>) -> Sentinels {
+    let plain = || dial(DialSettings::default());
+    Sentinels::new(addresses, "locks".to_owned(), plain(), Arc::new(plain()))
+}
+
+fn listening_to(server: &Scripted) -> Arc<Sentinels> {
+    let sentinels = Arc::new(sentinels(vec![server.address()]));
+    let listener = Arc::clone(&sentinels);
+    tokio::spawn(async move { listener.listen().await });
+    sentinels
+}
+
+/// Promise 5, promise 11: a Sentinel that takes twice as long as the first is heard, and a slower one is not waited for.
+#[tokio::test(start_paused = true)]
+async fn the_fastest_sentinel_does_not_have_the_last_word() {
+    let servers = [(200, "1"), (400, "2"), (500, "3")]
+        .map(|(delay, port)| Scripted::start(MS * delay, move |command| answer(command, port)));
+    let sentinels = sentinels(servers.iter().map(Scripted::address).collect());
+    sentinels.ask_all(Instant::now() + WITHIN).await.unwrap();
+    assert_eq!(sentinels.opinions().borrow().candidates(), [at(2)]);
+    assert_eq!(sentinels.changes(), 2, "a connection to the first one is out of date");
+}
+
+/// Promise 11: an event is enough to leave the old primary, if it is about ours.
+#[tokio::test(start_paused = true)]
+async fn an_event_names_the_new_primary() {
+    for (event, primary) in
+        [("locks redis 1 redis 2", 2), ("locks2 redis 1 redis 2", 1), ("locks redis 1", 1)]
+    {
+        let server = Scripted::start(Duration::ZERO, move |command| {
+            let mut answer = answer(command, "1");
+            if command.ends_with(PROMOTED) {
+                answer.push_str(&array(&["message", SWITCHED, event]));
+            }
+            answer
+        });
+        let sentinels = listening_to(&server);
+        sleep(MS * 100).await;
+        assert_eq!(sentinels.opinions().borrow().candidates(), [at(primary)], "{event}");
+    }
+}
+
+/// Promise 8, promise 11: a Sentinel that cannot be listened to is asked, and tried again, once a second.
+#[tokio::test(start_paused = true)]
+async fn without_events_sentinels_are_asked() {
+    let server = Scripted::start(Duration::ZERO, |command| {
+        if command.starts_with("SUBSCRIBE") { "-NOPERM no\r\n".to_owned() } else { answer(command, "1") }
+    });
+    listening_to(&server);
+    sleep(MS * 2500).await;
+    assert_eq!((server.count("SUBSCRIBE"), server.count("SENTINEL MASTER")), (3, 2));
+}
+
+/// Promise 8, promise 9: a connection without events is kept while it answers, and given up when it is silent.
+#[tokio::test(start_paused = true)]
+async fn a_quiet_sentinel_is_probed() {
+    let (silence, is_silent) = watch::channel(false);
+    let server = Scripted::start(Duration::ZERO, move |command| {
+        if *is_silent.borrow() { String::new() } else { answer(command, "1") }
+    });
+    let sentinels = listening_to(&server);
+    sleep(MS * 1500).await;
+    assert_eq!(server.count("SENTINEL MASTER"), 1, "it is not polled");
+
+    advance(PROBE_INTERVAL).await;
+    sleep(MS * 100).await;
+    assert_eq!(server.count("SUBSCRIBE"), 3, "two channels and one probe");
+    assert!(sentinels.servers().all(|server| server.is_connected));
+
+    silence.send_replace(true);
+    advance(PROBE_INTERVAL).await;
+    sleep(WITHIN + MS * 100).await;
+    assert!(sentinels.servers().all(|server| !server.is_connected));
+}
