@@ -61,9 +61,8 @@ impl<'a> Hunt<'a> {
             let Some(mutant) = left.lock().unwrap().next() else { return Ok(false) };
             if let Some((Outcome::Failed | Outcome::Endless, name)) = known.settled.get(&mutant.id) {
                 let test = self.tests.iter().find(|test| test.name == *name);
-                if test.map_or(Ok(true), |test| test.passes_soon(mutant.id))? {
-                    self.journal.add(mutant.id, Outcome::Passed, name)?;
-                }
+                let outcome = test.map_or(Ok(Outcome::Passed), |test| test.against(mutant.id))?;
+                self.journal.add(mutant.id, outcome, name)?;
             }
             Ok(true)
         })

@@ -14,6 +14,7 @@ pub(crate) enum Outcome {
     Unviable,
     /// It is in a constant, where nothing can be switched at run time.
     Constant,
+    /// The test has not shown that it notices the mutant.
     Passed,
     Failed,
     /// The test took many times as long as without the mutant, and was stopped.

@@ -13,7 +13,8 @@
 //! journal   what is known, so that the next run goes on from there
 //! ```
 //!
-//! It runs on Linux. To begin again, remove `target/mutants/known`.
+//! It runs on Linux. What is known is kept by the names of mutants and tests, also when their code changes. To begin again,
+//! remove `target/mutants/known`.
 
 mod compile;
 mod hunt;

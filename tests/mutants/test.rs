@@ -22,6 +22,12 @@ const NOT_OF_THE_CRATES: [&str; 4] = ["harness_works::", "promises::", "readme::
 /// Tests that take more seconds of processor time are left out.
 const MOST_COSTLY: f64 = 6.0;
 
+/// Seconds of patience. The long one is more than the harness waits for anything.
+const SHORT: f64 = 3.0;
+const LONG: f64 = 15.0;
+
+const NO_MUTANT: Id = 0;
+
 /// In seconds.
 #[derive(Clone, Copy)]
 pub(crate) struct Time {
@@ -38,14 +44,12 @@ pub(crate) struct Test<'a> {
 }
 
 impl Test<'_> {
-    /// A test has to fail twice: on a busy machine, once can be chance.
+    /// A test has to fail twice, and to pass without the mutant in between: a machine can have a bad minute.
     pub(crate) fn against(&self, mutant: Id) -> Result<Outcome> {
-        // The second time for longer than the harness waits for anything.
-        if self.passes_soon(mutant)? { Ok(Outcome::Passed) } else { self.with(mutant, 15.0) }
-    }
-
-    pub(crate) fn passes_soon(&self, mutant: Id) -> Result<bool> {
-        Ok(self.with(mutant, 3.0)? == Outcome::Passed)
+        if self.with(mutant, SHORT)? == Outcome::Passed || self.with(NO_MUTANT, LONG)? != Outcome::Passed {
+            return Ok(Outcome::Passed);
+        }
+        self.with(mutant, LONG)
     }
 
     /// It may take a few times as long as without a mutant, and `patience` seconds more.
