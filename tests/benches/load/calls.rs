@@ -12,20 +12,19 @@ use crate::{Bench, Row, over};
 
 const CALLS: usize = 50_000;
 /// So often, one after the other.
-const WAVES: usize = 8;
+const WAVES: usize = 100;
 /// After so many the allocator has what one wave needs.
-const WARM: usize = 3;
+const WARM: usize = 40;
 const TTL: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(bench: &Bench) -> Vec<Row> {
-    let calls = bench.scaled(CALLS);
-    let numbers = [calls, WAVES, WARM];
+    let numbers @ [calls, waves, _] = [CALLS, WAVES, WARM].map(|number| bench.scaled(number));
     let floor = children::start("floor of calls", &bench.server.url(), &numbers);
     let said = children::start("calls", &bench.server.url(), &numbers);
     vec![Row {
-        load: format!("{calls} calls at once, {WAVES} times"),
-        calls: calls * WAVES,
+        load: format!("{calls} calls at once, {waves} times"),
+        calls: calls * waves,
         at_once: calls,
         unavailable: said.count("unavailable"),
         memory: Some(said.get("memory")),

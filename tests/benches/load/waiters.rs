@@ -13,21 +13,21 @@ use crate::{Bench, Row, over};
 
 const WAITERS: usize = 10_000;
 /// So often, one after the other.
-const ROUNDS: usize = 6;
+const ROUNDS: usize = 100;
 /// After so many the allocator has what one round needs.
-const WARM: usize = 2;
+const WARM: usize = 40;
 /// For how long nothing happens while all wait.
 const IDLE: Duration = Duration::from_secs(5);
 const TTL: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(600);
 
 pub(crate) fn run(bench: &Bench) -> Vec<Row> {
-    let waiters = bench.scaled(WAITERS);
-    let floor = children::start("floor of waiters", &bench.server.url(), &[waiters * (ROUNDS - WARM)]);
-    let said = children::start("waiters", &bench.server.url(), &[waiters, ROUNDS, WARM]);
+    let [waiters, rounds, warm] = [WAITERS, ROUNDS, WARM].map(|number| bench.scaled(number));
+    let floor = children::start("floor of waiters", &bench.server.url(), &[waiters * (rounds - warm)]);
+    let said = children::start("waiters", &bench.server.url(), &[waiters, rounds, warm]);
     vec![Row {
-        load: format!("{waiters} waiters on one key, {ROUNDS} times"),
-        calls: waiters * ROUNDS,
+        load: format!("{waiters} waiters on one key, {rounds} times"),
+        calls: waiters * rounds,
         unavailable: said.count("unavailable"),
         memory: Some(said.get("memory")),
         growth: said.get("growth"),

@@ -28,7 +28,7 @@ const LONGEST_START: Duration = LONGEST_CONNECT.saturating_mul(3);
 /// What a child may take to end: a call that has just begun, and a shutdown.
 const LONGEST_END: Duration = Duration::from_secs(60);
 /// How long a child may go without a lock between two faults. On a busy machine servers take long to agree.
-const LONGEST_OUTAGE: Duration = PATIENCE.saturating_mul(3);
+pub(crate) const LONGEST_OUTAGE: Duration = PATIENCE.saturating_mul(3);
 /// For a busy machine.
 const SLACK: Duration = Duration::from_secs(2);
 /// After so many faults, the next one waits until every child is served again. Elsewhere it may come upon what the last one
@@ -72,7 +72,7 @@ pub(crate) async fn run(
         fleet.faults.add(fault.kind(), 1);
         fleet.inflict(fault).await;
         fleet.children.iter_mut().for_each(Child::begin_again);
-        fleet.look_for_keys_without_expiry().await;
+        all_keys_expire(&fleet.servers).await;
         if number % FAULTS_AT_ONCE == 0 {
             fleet.watch_until_served().await;
         }
@@ -106,15 +106,15 @@ struct Fleet {
     counts: Counts,
 }
 
-struct Child {
+pub(crate) struct Child {
     process: Process,
     /// What its tokens begin with.
     owner: String,
     lines: usize,
-    heard: Instant,
+    pub(crate) heard: Instant,
     /// How many of its calls had their lock, when that was last seen to grow, and how often since the last fault.
     ran: u64,
-    served: Instant,
+    pub(crate) served: Instant,
     growths: u32,
 }
 
@@ -171,8 +171,7 @@ impl Fleet {
             process.lines().iter().any(|line| line.starts_with(Counts::MARK))
         })
         .await;
-        let now = Instant::now();
-        Child { process, owner, lines: 0, heard: now, ran: 0, served: now, growths: 0 }
+        Child::new(process, owner)
     }
 
     /// Sees to it that all children go on, until that time of the run.
@@ -306,11 +305,6 @@ impl Fleet {
         self.proxies[theirs].iter().flatten()
     }
 
-    async fn look_for_keys_without_expiry(&self) {
-        let found = self.servers.keys_without_expiry().await;
-        assert!(found.is_empty(), "keys without an end: {found:?}");
-    }
-
     /// Lets all come to rest after the last fault. Gives back the tokens that are there then: a request that was late may
     /// have put them there when its caller had long given up.
     async fn settle(&mut self) -> Vec<String> {
@@ -330,9 +324,7 @@ impl Fleet {
             let status = child.process.wait(LONGEST_END).await;
             assert!(status.success(), "a process ended with {status}");
             if self.lock == Lock::Product {
-                let mut left = self.servers.all_tokens().await;
-                left.retain(|token| token.starts_with(&child.owner) && !late.contains(token));
-                assert!(left.is_empty(), "a process that ended in order has left {left:?}");
+                has_left_nothing(&self.servers, &child.owner, &late).await;
             }
         }
         for child in std::mem::take(&mut self.children) {
@@ -343,11 +335,8 @@ impl Fleet {
         if self.lock == Lock::Product {
             // Those of processes that were killed end by themselves, and so does what was set by a request that was late.
             let longest = Duration::from_millis(LONGEST_DELAY) + self.topology.longest_ttl() + SLACK;
-            eventually("the keys of all locks are gone", longest, async || {
-                self.servers.lock_keys().await.is_empty()
-            })
-            .await;
-            self.look_for_keys_without_expiry().await;
+            no_lock_stays(&self.servers, longest).await;
+            all_keys_expire(&self.servers).await;
         }
         let history = History::load(history_file(self.lock, self.topology).as_ref());
         let Self { lock, topology, scale, began, faults, counts, .. } = self;
@@ -355,7 +344,29 @@ impl Fleet {
     }
 }
 
+pub(crate) async fn all_keys_expire(servers: &Servers) {
+    let found = servers.keys_without_expiry().await;
+    assert!(found.is_empty(), "keys without an end: {found:?}");
+}
+
+/// No token of this owner holds a lock or waits for one, except those of requests that were late.
+pub(crate) async fn has_left_nothing(servers: &Servers, owner: &str, late: &[String]) {
+    let mut left = servers.all_tokens().await;
+    left.retain(|token| token.starts_with(owner) && !late.contains(token));
+    assert!(left.is_empty(), "a process that ended in order has left {left:?}");
+}
+
+pub(crate) async fn no_lock_stays(servers: &Servers, longest: Duration) {
+    let are_gone = async || servers.lock_keys().await.is_empty();
+    eventually("the keys of all locks are gone", longest, are_gone).await;
+}
+
 impl Child {
+    pub(crate) fn new(process: Process, owner: String) -> Self {
+        let now = Instant::now();
+        Self { process, owner, lines: 0, heard: now, ran: 0, served: now, growths: 0 }
+    }
+
     fn counts(&self) -> Counts {
         Counts::last_of(&self.process.lines())
     }
@@ -366,7 +377,7 @@ impl Child {
     }
 
     /// Makes sure that it goes on.
-    fn look(&mut self, began: Instant) {
+    pub(crate) fn look(&mut self, began: Instant) {
         let now = began.elapsed().as_secs_f64();
         if let Some(status) = self.process.ended() {
             panic!("a process has ended by itself at {now:.3} s ({status}): what it said is above");

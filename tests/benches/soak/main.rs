@@ -1,5 +1,5 @@
 //! Four processes lock on one server under faults, and the history of their critical sections is checked; then the same
-//! with a lock that is wrong, to show that the check can see it.
+//! with a lock that is wrong, to show that the check can see it. Before both, each of the other checks has to find a planted fault.
 //!
 //! ```text
 //! cargo bench -p tests --bench soak -- --seconds 60
@@ -30,6 +30,7 @@ mod database;
 mod faults;
 mod fleet;
 mod naive;
+mod planted;
 mod random;
 mod report;
 mod rivals;
@@ -140,12 +141,15 @@ async fn main() -> ExitCode {
 /// Whether the product had locks and no violation, and the control had some.
 async fn soak(options: Options, mut page: Page) -> bool {
     let Options { seed, topology, .. } = options;
+    let planted = planted::run().await;
     let product = fleet::run(Lock::Product, &options, faults::schedule(seed, topology)).await;
     page.say("```text");
+    page.say(&format!("seed {seed}"));
     let broken = report::print(&product, &mut page);
     let control = Options { scale: Scale::CONTROL, ..options };
     let control = fleet::run(Lock::Control, &control, faults::for_control(topology)).await;
     let seen = report::print(&control, &mut page);
+    page.say(&planted);
     page.say("```");
     page.finish();
     println!("\nThe history is in {}", fleet::history_file(Lock::Product, topology));

@@ -9,6 +9,7 @@ use tests::page::Page;
 use crate::child::Lock;
 use crate::fleet::Outcome;
 use crate::tally::Counts;
+use crate::topology::Topology;
 use crate::{CHILDREN, Scale};
 
 /// So many violations are described.
@@ -35,12 +36,15 @@ pub(crate) fn print(outcome: &Outcome, page: &mut Page) -> usize {
         [grants, 0] => line("grants", &grants.to_string()),
         [grants, requests] => line("grants", &format!("{grants}, for {requests} requests")),
     }
-    if *lock == Lock::Product {
+    // Processes take no turns on a quorum, or where grants need replicas.
+    if *lock == Lock::Product && outcome.topology == Topology::Single {
         let [turns, handed_over] = ["turns", "turns handed over"].map(|name| counts.get(name));
         line(
             "turns",
             &format!("{turns} grants to those who always wait, {handed_over} handed over by a process"),
         );
+    }
+    if *lock == Lock::Product {
         line("losses", &losses(counts));
         line("keys", "none without an expiry, no lock left behind");
     }

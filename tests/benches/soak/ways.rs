@@ -130,7 +130,7 @@ async fn released_in_background(key: u64, body: Body) -> Result<(), LockError> {
 }
 
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, fenced, lease = lock)]
-async fn fenced(key: u64, mut body: Body) -> Result<(), LockError> {
+pub(crate) async fn fenced(key: u64, mut body: Body) -> Result<(), LockError> {
     let fence = lock.fence().expect("a fenced lease has a fencing token");
     let mut stay = body.enter(lock);
     stay.linger(body.length).await;
@@ -207,9 +207,9 @@ async fn in_a_crowd(key: u64, body: Body) -> Result<(), LockError> {
 }
 
 /// Locks that are taken and given back by hand.
-struct ByHand {
-    locks: LockManager,
-    tally: Arc<Tally>,
+pub(crate) struct ByHand {
+    pub(crate) locks: LockManager,
+    pub(crate) tally: Arc<Tally>,
 }
 
 impl ByHand {
@@ -259,7 +259,7 @@ impl ByHand {
     }
 
     /// Releases, and looks whether what is said of it can be true.
-    async fn release(&self, guard: LockGuard) {
+    pub(crate) async fn release(&self, guard: LockGuard) {
         let believed_until = Instant::now() + guard.remaining();
         let (key, token) = (guard.key().to_owned(), guard.token().to_owned());
         if guard.release().await == ReleaseOutcome::NotHeld {

@@ -62,9 +62,7 @@ pub(crate) async fn work(mut worker: Worker, locks: LockManager) {
             }
         };
         worker.tally.add("calls");
-        let longest = longest + SLACK;
-        let ended = tokio::time::timeout(longest, call).await;
-        let outcome = match ended.unwrap_or_else(|_| panic!("{name} did not end within {longest:?}")) {
+        let outcome = match in_time(name, longest + SLACK, call).await {
             Poll::Pending => "dropped",
             Poll::Ready(Ok(())) => "ran",
             Poll::Ready(Err(error)) => kind_of(&error),
@@ -76,6 +74,12 @@ pub(crate) async fn work(mut worker: Worker, locks: LockManager) {
         }
         worker.think().await;
     }
+}
+
+/// Makes sure that a call ends.
+pub(crate) async fn in_time<F: Future>(name: &str, longest: Duration, call: F) -> F::Output {
+    let ended = tokio::time::timeout(longest, call).await;
+    ended.unwrap_or_else(|_| panic!("{name} did not end within {longest:?}"))
 }
 
 /// The errors that may be met here. Any other is a bug.
@@ -90,7 +94,7 @@ pub(crate) fn kind_of(error: &LockError) -> &'static str {
 
 /// How a body gets its lock, how long it runs, and how it is recorded.
 pub(crate) struct Body {
-    history: History,
+    pub(crate) history: History,
     pub(crate) tally: Arc<Tally>,
     pub(crate) database: Database,
     pub(crate) mode: Mode,

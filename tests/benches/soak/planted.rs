@@ -1,0 +1,110 @@
+//! The controls of all checks besides that of the history: each is given a planted fault, and has to fail.
+
+use std::future::pending;
+use std::panic::{self, AssertUnwindSafe};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use lock_runtime::LockManager;
+use tests::PATIENCE;
+use tests::history::{History, Mode};
+use tests::process::Process;
+use tests::server::RedisServer;
+
+use crate::database::Database;
+use crate::fleet::{self, Child, LONGEST_OUTAGE};
+use crate::servers::Servers;
+use crate::ways::{self, ByHand};
+use crate::workload::{self, Body};
+
+/// Longer than all controls take, also on a busy machine.
+const TTL: Duration = Duration::from_secs(600);
+const OWNER: &str = "planted:";
+
+/// The line that names the faults. Nothing else may run meanwhile: panics are not printed.
+///
+/// # Panics
+///
+/// If one of them was not found.
+pub(crate) async fn run() -> String {
+    let (servers, mut found) = (Servers::Single(RedisServer::start().await), Found(Vec::new()));
+    keys(&servers, &mut found).await;
+    progress(&mut found).await;
+    leases(Database::connect(&servers.single().url()).await, &mut found).await;
+    format!("{} planted faults, all found: {}", found.0.len(), found.0.join(", "))
+}
+
+struct Found(Vec<&'static str>);
+
+impl Found {
+    /// The check has to fail with these words, and not for another reason.
+    async fn by(&mut self, fault: &'static str, words: &str, check: impl Future) {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(|_| {}));
+        let failure = AssertUnwindSafe(check).catch_unwind().await.err();
+        panic::set_hook(print);
+        let said = failure.and_then(|panic| panic.downcast::<String>().ok()).unwrap_or_default();
+        assert!(said.contains(words), "a planted fault was not found: {fault}; the check said {said:?}");
+        self.0.push(fault);
+    }
+}
+
+async fn keys(servers: &Servers, found: &mut Found) {
+    let (server, token) = (servers.single(), format!("{OWNER}token"));
+    server.set_px("lock:k:0", &token, 600_000).await;
+    found.by("lock left in the end", "are gone", fleet::no_lock_stays(servers, Duration::ZERO)).await;
+    found.by("lock left by a process", &token, fleet::has_left_nothing(servers, OWNER, &[])).await;
+    server.call::<()>(&["PERSIST", "lock:k:0"]).await;
+    found.by("key without an expiry", "without an end", fleet::all_keys_expire(servers)).await;
+    server.del("lock:k:0").await;
+    server.call::<()>(&["RPUSH", "queue:lock:k:0", &format!("channel 1000 {token}")]).await;
+    found.by("place left in a queue", &token, fleet::has_left_nothing(servers, OWNER, &[])).await;
+}
+
+async fn progress(found: &mut Found) {
+    let call = workload::in_time("a call", Duration::from_millis(1), pending::<()>());
+    found.by("endless call", "did not end", call).await;
+
+    // It lives, and counts nothing.
+    let process = Process::spawn_talking(&mut Command::new("cat")).expect("cat can be started");
+    let mut child = Child::new(process, OWNER.to_owned());
+    let ago = |time| Instant::now().checked_sub(time).expect("this machine has been up for longer");
+    child.served = ago(LONGEST_OUTAGE);
+    found.by("process not served", "had no lock", async { child.look(Instant::now()) }).await;
+    child.heard = ago(PATIENCE);
+    found.by("silent process", "said nothing", async { child.look(Instant::now()) }).await;
+}
+
+async fn leases(database: Database, found: &mut Found) {
+    let locks = LockManager::in_memory();
+    let faults = locks.faults().expect("the locks are in memory");
+    let acquire = async |key: &str, ttl| locks.lock(key, ttl).acquire().await.expect("it is free");
+    let mut body = Body {
+        history: History::new(),
+        tally: Arc::default(),
+        database,
+        mode: Mode::Exclusive,
+        ttl: TTL,
+        wait: Duration::ZERO,
+        length: Duration::ZERO,
+    };
+
+    let guard = acquire("long", TTL * 2).await;
+    found.by("lease believed too long", "longer than its ttl", async { drop(body.enter(&guard)) }).await;
+
+    let guard = acquire("body", TTL).await;
+    let stay = body.enter(&guard);
+    assert!(faults.take_away("body"));
+    guard.lost().await;
+    found.by("lease lost in its body", "lost while it was believed", async { drop(stay) }).await;
+
+    let guard = acquire("release", TTL).await;
+    let by_hand = ByHand { locks: locks.clone(), tally: Arc::default() };
+    assert!(faults.take_away("release"));
+    found.by("lease lost at its release", "lost while it was believed", by_hand.release(guard)).await;
+
+    assert!(body.database.write(0, u64::MAX).await);
+    found.by("fenced write refused", "refused in its time", locks.scope(ways::fenced(0, body))).await;
+}
