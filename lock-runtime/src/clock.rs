@@ -98,7 +98,7 @@ fn awake() -> Option<Duration> {
     let now = clock_gettime(clock);
     let now = Duration::new(u64::try_from(now.tv_sec).ok()?, u32::try_from(now.tv_nsec).ok()?);
     #[cfg(test)]
-    let now = now + tests::suspended();
+    let now = now + tests::suspended()?;
     Some(now)
 }
 

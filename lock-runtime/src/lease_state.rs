@@ -448,17 +448,14 @@ impl LeaseState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::tests::wanted_lease;
     use crate::error::StoreErrorKind;
     use crate::limits::MIN_TTL;
 
     const TTL: Duration = Duration::from_secs(30);
-    static SITE: CallSite = CallSite::new("order:<id>", "pay");
 
     fn lease() -> LeaseState {
-        let token = Token::nil();
-        let (keys, mode) = (OneOrMany::one("order:1".into()), Mode::Exclusive);
-        let claim = Claim { keys, token: token.shared(), ttl: TTL, mode, fence: None };
-        LeaseState::new(SITE, claim, token, false)
+        wanted_lease(TTL, Mode::Exclusive)
     }
 
     fn granted() -> LeaseState {

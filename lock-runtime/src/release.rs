@@ -133,13 +133,13 @@ impl PendingRelease {
         let lease = &self.lease;
         let may = || lease.claim().is_plain() && lease.keep().is_zero();
         let positions = self.positions.as_ref().filter(|positions| positions.has_next() && may())?;
-        let (position, wanted) = match lease.core().backend().hands_over(lease.claim()) {
+        let (position, wanted, give_up) = match lease.core().backend().hands_over(lease.claim()) {
             HandsOver::ToNone => return None,
             HandsOver::WithinProcess => positions.next(false)?,
             HandsOver::AmongProcesses => positions.next(true)?,
         };
         // Without a token for it, it asks for itself.
-        Some((position, Box::new(Successor::new(lease, &wanted).ok()?)))
+        Some((position, Box::new(Successor::new(lease, &wanted, give_up).ok()?)))
     }
 
     /// Releases, and asks for the next one in the same step.

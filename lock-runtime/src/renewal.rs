@@ -307,6 +307,7 @@ mod tests {
 
     use super::*;
     use crate::backend::tests::{RESPONSE_TIMEOUT, Refusing};
+    use crate::clock::tests::ONE_CLOCK;
     use crate::error::StoreErrorKind;
 
     const TTL: Duration = Duration::from_secs(30);
@@ -316,7 +317,8 @@ mod tests {
         let server = Arc::<Refusing>::default();
         let first = server.lease(ttls[0]);
         let core = first.core();
-        let renewals = tokio::spawn(serve(Arc::clone(core.schedule()), Arc::downgrade(core)));
+        let renewals = serve(Arc::clone(core.schedule()), Arc::downgrade(core));
+        let renewals = tokio::spawn(ONE_CLOCK.scope((), renewals));
         let others = ttls[1..].iter().map(|ttl| Refusing::another_lease(core, *ttl));
         let leases: Vec<_> = std::iter::once(first.clone()).chain(others).collect();
         let held: Vec<_> = leases.iter().map(|lease| Renewal::begin(lease, RenewPolicy::default())).collect();

@@ -377,24 +377,10 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::backend::Claim;
-    use crate::call_site::CallSite;
-    use crate::options::Mode;
-    use crate::token::Token;
-    use crate::util::OneOrMany;
+    use crate::backend::tests::granted_lease as lease;
 
-    static SITE: CallSite = CallSite::new("order:<id>", "pay");
     const SHORT_TTL: Duration = Duration::from_secs(3);
     const LONG: Duration = Duration::from_secs(300);
-
-    fn lease(ttl: Duration) -> Arc<LeaseState> {
-        let token = Token::nil();
-        let (keys, mode) = (OneOrMany::one("order:1".into()), Mode::Exclusive);
-        let claim = Claim { keys, token: token.shared(), ttl, mode, fence: None };
-        let lease = LeaseState::new(SITE, claim, token, false);
-        assert!(lease.grant(lease.now(), None));
-        Arc::new(lease)
-    }
 
     /// The numbers of the leases that go together now.
     fn due(schedule: &Arc<Schedule>, maker: u64) -> Result<(Vec<u64>, Batch), Option<Instant>> {

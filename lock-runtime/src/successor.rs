@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use crate::backend::{Attempt, HandedOver, Released, Unanswered};
 use crate::cleanup;
 use crate::clock::Moment;
@@ -18,16 +20,21 @@ use crate::queue::{FirstAttempt, Made};
 /// A caller that is asked for, and what it is answered. Dropped before that is taken, it undoes what was sent.
 pub(crate) struct Successor {
     lease: LeaseRef,
+    give_up: Option<Instant>,
     unanswered: Unanswered,
     /// When it was asked for, and the answer.
     answer: Exclusive<Option<(Moment, Attempt)>>,
 }
 
 impl Successor {
-    /// Of a caller that wants this.
-    pub(crate) fn new(releasing: &LeaseRef, wanted: &LeaseState) -> Result<Self, StoreError> {
+    /// Of a caller that wants this, and waits until then.
+    pub(crate) fn new(
+        releasing: &LeaseRef,
+        wanted: &LeaseState,
+        give_up: Option<Instant>,
+    ) -> Result<Self, StoreError> {
         let lease = LeaseRef::of(releasing.core(), Arc::new(wanted.with_another_token()?));
-        Ok(Self { lease, unanswered: Unanswered::default(), answer: Exclusive::default() })
+        Ok(Self { lease, give_up, unanswered: Unanswered::default(), answer: Exclusive::default() })
     }
 
     /// Releases a lock, and asks for this one in the same step.
@@ -35,7 +42,7 @@ impl Successor {
         let asked = self.lease.now();
         let backend = releasing.core().backend();
         let HandedOver { released, next } =
-            backend.hand_over(releasing.claim(), self.lease.claim(), &self.unanswered).await?;
+            backend.hand_over(releasing.claim(), self.lease.claim(), self.give_up, &self.unanswered).await?;
         *inside(&mut self.answer) = next.map(|attempt| (asked, attempt));
         Ok(released)
     }

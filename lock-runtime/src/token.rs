@@ -106,7 +106,10 @@ impl Token {
 /// would have too.
 fn random(mark: Option<u32>) -> Result<Uuid, StoreError> {
     let mut bytes = [0; 16];
-    match getrandom::fill(&mut bytes) {
+    let filled = getrandom::fill(&mut bytes);
+    #[cfg(test)]
+    let filled = filled.and(tests::SOURCE.get());
+    match filled {
         Ok(()) => Ok(uuid(bytes, mark, SystemTime::now())),
         Err(error) => {
             Err(StoreError::new(StoreErrorKind::NoRandomness, format!("no token could be made: {error}")))
@@ -116,7 +119,31 @@ fn random(mark: Option<u32>) -> Result<Uuid, StoreError> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
     use super::*;
+    use crate::manager::LockManager;
+
+    thread_local! {
+        /// What the operating system answers this thread.
+        pub(super) static SOURCE: Cell<Result<(), getrandom::Error>> = const { Cell::new(Ok(())) };
+    }
+
+    /// Promise 2, promise 4: no lock is taken with a token that another one could have, too.
+    #[tokio::test(start_paused = true)]
+    async fn without_randomness_a_call_is_unavailable_and_takes_nothing() {
+        let (locks, cause) = (LockManager::in_memory(), getrandom::Error::UNSUPPORTED);
+        let acquire = || locks.lock("order:1", Duration::from_secs(30)).acquire();
+        SOURCE.set(Err(cause));
+        let (refused, another) = (acquire().await, Token::nil().another());
+        SOURCE.set(Ok(()));
+        let error = refused.unwrap_err();
+        assert!(error.is_unavailable() && error.to_string().contains(&cause.to_string()), "{error}");
+        assert_eq!(error.store_error().map(StoreError::kind), Some(StoreErrorKind::NoRandomness));
+        assert_eq!(another.unwrap_err().kind(), StoreErrorKind::NoRandomness);
+        drop(acquire().await.expect("the lock is free"));
+    }
 
     #[test]
     fn owner_uuid_and_tag_stand_in_this_order() {

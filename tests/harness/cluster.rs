@@ -244,6 +244,11 @@ impl ClusterSet {
         keys
     }
 
+    /// Whether its nodes know `SPUBLISH`: from Redis 7.0 on.
+    pub async fn has_shard_channels(&self) -> bool {
+        !self.nodes()[0].call::<String>(&["INFO", "server"]).await.contains("redis_version:6.")
+    }
+
     /// Begins to move a slot: `from` hands out what it has, `to` takes what is new, and both wait for the end.
     pub async fn begin_move(&self, slot: u16, from: &RedisServer, to: &RedisServer) {
         let (number, from_id, to_id) = (slot.to_string(), self.id(from), self.id(to));

@@ -6,6 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use crate::PATIENCE;
 use crate::feed::Feed;
@@ -16,6 +17,8 @@ const MARKER: &str = "harness-marker-";
 /// One command that the server executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Executed {
+    /// When, by the server's clock: since 1970.
+    pub at: Duration,
     /// The number of the database.
     pub db: u32,
     /// `address:port` of the client, or `lua` for a command inside a script.
@@ -175,7 +178,8 @@ fn parse(line: &[u8]) -> Option<Executed> {
     let open = line.iter().position(|&byte| byte == b'[')?;
     let close = open + line[open..].iter().position(|&byte| byte == b']')?;
     let (db, client) = std::str::from_utf8(&line[open + 1..close]).ok()?.split_once(' ')?;
-    Some(Executed { db: db.parse().ok()?, client: client.into(), args: arguments(&line[close + 1..]) })
+    let at = Duration::from_secs_f64(std::str::from_utf8(&line[..open]).ok()?.trim().parse().ok()?);
+    Some(Executed { at, db: db.parse().ok()?, client: client.into(), args: arguments(&line[close + 1..]) })
 }
 
 fn arguments(bytes: &[u8]) -> Vec<String> {

@@ -55,9 +55,9 @@ pub(crate) fn is_push(reply: &[u8]) -> bool {
     reply.first() == Some(&b'>') && !is_subscription(reply)
 }
 
-/// Whether a reply is the answer to one channel of a `SUBSCRIBE`, which RESP3 pushes.
+/// Whether a reply is the answer to one channel of a `SUBSCRIBE` or `SSUBSCRIBE`, which RESP3 pushes.
 pub(crate) fn is_subscription(reply: &[u8]) -> bool {
-    reply.starts_with(b">3\r\n$9\r\nsubscribe\r\n")
+    reply.starts_with(b">3\r\n$9\r\nsubscribe\r\n") || reply.starts_with(b">3\r\n$10\r\nssubscribe\r\n")
 }
 
 fn end_of_value(bytes: &[u8], at: usize) -> Result<Option<usize>, Malformed> {

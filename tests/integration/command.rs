@@ -283,6 +283,7 @@ mod a_program_under_a_lock {
     }
 
     /// A shell does not pass them on. A process of a session of its own has no terminal.
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn is_sent_them_with_all_that_it_has_started() {
         let server = RedisServer::start().await;
@@ -300,6 +301,7 @@ mod a_program_under_a_lock {
     }
 
     /// What the program has started may still do what the lock is for. Under `timeout` it has a process group of its own.
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn keeps_the_lock_until_all_have_ended_that_it_has_started() {
         let server = RedisServer::start().await;
@@ -329,6 +331,7 @@ mod a_program_under_a_lock {
     }
 
     /// The exit status of a script under a lock. No signal is ignored, however the tests were started.
+    #[cfg(target_os = "linux")]
     async fn status_of(script: &str, at_a_terminal: bool) -> Option<i32> {
         let server = RedisServer::start().await;
         let session: &[&str] =
@@ -341,6 +344,7 @@ mod a_program_under_a_lock {
     }
 
     /// A terminal sends Ctrl-C to the program itself, which is not to get it twice.
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn is_sent_an_interrupt_unless_it_is_at_a_terminal() {
         let script = |then| {
@@ -353,6 +357,7 @@ mod a_program_under_a_lock {
     }
 
     /// Promise 5: the command would keep them as zombies for as long as the program runs.
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn that_goes_on_after_a_signal_leaves_no_orphans_to_the_command() {
         let script = "trap 'heard=1' USR1; kill -USR1 $PPID

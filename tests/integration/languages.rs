@@ -3,6 +3,7 @@
 //! Promise 1, promise 2, S2: both languages, every history.
 
 use std::cell::Cell;
+use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -377,7 +378,9 @@ histories!(redis_py: Python, node_redlock: Node);
 #[tokio::test]
 async fn redis_py_takes_turns_with_two_of_ours() {
     const HOLDS: usize = 5;
-    let Both { server, locks, foreign, .. } = both(Language::Python).await;
+    // The lock is left free after 250 ms at most: 50 tries. On a busy machine a waiter of ours may cut that moment short.
+    const MOST_MET: usize = 3 * 50;
+    let Both { server, locks, foreign, monitor } = both(Language::Python).await;
     let other = patient().connect(&server.url()).await.unwrap();
     let holds = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
     let ours: Vec<_> = (0..4)
@@ -393,14 +396,50 @@ async fn redis_py_takes_turns_with_two_of_ours() {
             })
         })
         .collect();
-    for _ in 0..HOLDS {
+    let both_hold = async || {
         let before = holds.each_ref().map(|holds| holds.load(Ordering::Relaxed));
-        token(&foreign.answer(foreign.ask(&format!("wait {} 5", LONG.as_millis()))).await);
-        assert_eq!(foreign.release().await, "released");
         eventually("both of ours have it again", PATIENCE, async || {
             holds.iter().zip(&before).all(|(holds, before)| holds.load(Ordering::Relaxed) > before + 1)
         })
         .await;
+    };
+    both_hold().await;
+    let mut theirs = Vec::new();
+    for _ in 0..HOLDS {
+        let waits = foreign.ask(&format!("wait {} {}", LONG.as_millis(), POLL.as_millis()));
+        theirs.push(token(&foreign.answer(waits).await));
+        assert_eq!(foreign.release().await, "released");
+        both_hold().await;
     }
     ours.iter().for_each(JoinHandle::abort);
+    let seen = monitor.settled().await;
+    let met: Vec<_> = theirs.iter().map(|token| holders_met_without_a_chance(&seen, token)).collect();
+    println!("holders met: {met:?}");
+    assert!(met.iter().all(|met| *met <= MOST_MET), "{met:?}");
+}
+
+/// The pause between two tries of redis-py.
+const POLL: Duration = Duration::from_millis(5);
+
+/// By how many of our holders in a row this token was refused at most, without the lock being free for a whole pause in between.
+/// If it misses such a chance, its own polling explains that. A holder counts once, however long a busy machine delays it.
+fn holders_met_without_a_chance(seen: &[Executed], token: &str) -> usize {
+    let (mut holder, mut freed, mut met, mut most) = (None, None, HashSet::new(), 0);
+    for command in seen.iter().filter(|command| command.args.get(1).is_some_and(|key| key == KEY)) {
+        if deletes(command) {
+            (holder, freed) = (None, Some(command.at));
+        } else if command.is("SET") && (holder.is_none() || !command.args.iter().any(|arg| arg == "NX")) {
+            holder = Some(&command.args[2]);
+            if command.args[2] == token {
+                return most;
+            }
+            if freed.take().is_some_and(|freed| command.at >= freed + POLL) {
+                met.clear();
+            }
+        } else if tries(command, token) {
+            met.insert(holder);
+            most = most.max(met.len());
+        }
+    }
+    panic!("the server has not granted {token}");
 }

@@ -179,6 +179,34 @@ fn outside_a_runtime_the_call_is_refused_and_nothing_panics() {
     assert_eq!(error.store_error().map(StoreError::kind), Some(StoreErrorKind::NoRuntime));
 }
 
+/// Promise 4, promise 8: on a connection of ours, on the application's, and on a quorum.
+#[test]
+fn outside_a_runtime_waiters_and_holders_are_refused_and_leave_no_key() {
+    fn is_refused<T>(call: impl Future<Output = Result<T, lock_runtime::LockError>>) {
+        let Poll::Ready(Err(error)) = poll_once(pin!(call)) else { panic!("it was not refused") };
+        assert_eq!(error.store_error().map(StoreError::kind), Some(StoreErrorKind::NoRuntime), "{error}");
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let set = runtime.block_on(tests::quorum::QuorumSet::start(3));
+    let server = &set.servers()[0];
+    let given = patient().build_on(runtime.block_on(server.connection()));
+    let [own, quorum] = [server.url(), set.url()].map(|url| {
+        is_refused(patient().connect(&url));
+        runtime.block_on(patient().connect(&url)).unwrap()
+    });
+    for locks in [own, given, quorum] {
+        let guard = runtime.block_on(locks.lock("order:1", TTL).acquire()).unwrap();
+        is_refused(locks.lock("order:1", TTL).wait(TTL).acquire());
+        is_refused(locks.lock("order:2", TTL).acquire());
+        is_refused(locks.inspect("order:1"));
+        is_refused(guard.extend(TTL * 2));
+        assert!(poll_once(pin!(guard.lost())).is_pending());
+        assert_eq!(poll_once(pin!(guard.release())), Poll::Ready(ReleaseOutcome::Unknown));
+        runtime.block_on(locks.shutdown(PATIENCE)).unwrap();
+        runtime.block_on(eventually("it is free", PATIENCE, async || !server.exists("lock:order:1").await));
+    }
+}
+
 /// Promise 9.
 #[tokio::test]
 async fn a_connection_of_the_application_is_used_as_it_is() {

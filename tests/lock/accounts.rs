@@ -89,6 +89,11 @@ async fn suffice_on_a_connection_of_the_application() {
 async fn suffice_in_a_cluster_while_slots_move() {
     let cluster = ClusterSet::start_small().await;
     make_account(cluster.nodes(), &["For a Cluster:"]).await;
+    if cluster.has_shard_channels().await {
+        for node in cluster.nodes() {
+            node.call::<()>(&line_behind(TOPOLOGIES, "For turns in a Cluster")).await;
+        }
+    }
     let kept = kept(patient, &as_user(&cluster.url())).await;
     // A key that is asked for at the importing node, and found where it has moved to.
     let slot = slot_of("lock:moving");

@@ -239,6 +239,19 @@ mod the_server_reports {
         })
         .await;
     }
+
+    /// Promise 4, promise 5: silence is no loss, and the answer is not awaited beyond the deadline.
+    #[tokio::test]
+    async fn the_local_deadline_while_the_server_is_silent() {
+        let server = RedisServer::start().await;
+        let locks = patient().response_timeout(PATIENCE * 60).connect(&server.url()).await.unwrap();
+        let guard = locks.lock("order:1", Duration::from_secs(3)).acquire().await.unwrap();
+        let deadline = std::time::Instant::now() + guard.remaining();
+        server.pause();
+        tokio::time::timeout(PATIENCE * 2, guard.lost()).await.expect("far less than the response timeout");
+        // A lease has two clocks, which are not read at the same moment.
+        assert!(guard.is_lost() && std::time::Instant::now() + Duration::from_millis(100) >= deadline);
+    }
 }
 
 #[redis_lock(key = "order:<id>", ttl = "3s", manager = locks, lease = lock)]

@@ -148,3 +148,40 @@ async fn a_server_with_one_database_says_so() {
     assert_eq!(cause.kind(), StoreErrorKind::Refused);
     assert!(cause.to_string().contains("SELECT"), "{error}");
 }
+
+/// Promise 4. Azure Managed Redis with the Enterprise policy, Upstash: one plain address, and no map of slots.
+#[tokio::test]
+async fn without_cluster_slots_only_the_plain_address_works() {
+    let (_server, proxy) = cluster::start_behind_a_proxy().await;
+    let is_slots = |command: &Command| command.words() == ["CLUSTER", "SLOTS"];
+    proxy.every_where(is_slots, Fault::error("ERR unknown subcommand 'SLOTS'"));
+    let error = patient().connect(&format!("redis+cluster://127.0.0.1:{}", proxy.port())).await.unwrap_err();
+    assert!(error.to_string().contains("SLOTS"), "{error}");
+
+    let server = RedisServer::start_with(&["--rename-command", "CLUSTER", ""]).await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let guard = locks.lock("order:1", PATIENCE * 3).acquire().await.unwrap();
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
+}
+
+/// Promise 4, promise 9. Dragonfly, and perhaps ElastiCache Serverless: there is no `ASKING`.
+#[tokio::test]
+async fn without_asking_only_a_slot_that_moves_is_unavailable() {
+    const KEY: &str = "lock:order:1";
+    let (_old, to_old) = cluster::start_behind_a_proxy().await;
+    let (_new, to_new) = cluster::start_behind_a_proxy().await;
+    let (slot, old, new) = (cluster::slot_of(KEY), to_old.port(), to_new.port());
+    let names_key = |command: &Command| command.words().iter().any(|word| word == KEY);
+    to_old.every_where(names_key, Fault::error(&format!("ASK {slot} 127.0.0.1:{new}")));
+    to_new.every_where(names_key, Fault::error(&format!("MOVED {slot} 127.0.0.1:{old}")));
+    to_new.every("ASKING", Fault::error("ERR unknown command 'ASKING'"));
+    let locks = patient().connect(&format!("redis+cluster://127.0.0.1:{old}")).await.unwrap();
+    let acquire = |key: &str| locks.lock(key, PATIENCE * 3).acquire();
+
+    let error = acquire("order:1").await.unwrap_err();
+    assert!(error.is_unavailable() && error.to_string().contains("ASKING"), "{error}");
+    assert_eq!(acquire("order:2").await.unwrap().release().await, ReleaseOutcome::Released);
+    // The slot is at rest again.
+    to_old.clear_faults();
+    assert_eq!(acquire("order:1").await.unwrap().release().await, ReleaseOutcome::Released);
+}

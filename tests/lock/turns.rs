@@ -1,6 +1,7 @@
 //! Processes that take turns. Each manager is one to the others.
 
 mod cluster;
+mod expiry;
 mod faults;
 
 use std::cell::Cell;

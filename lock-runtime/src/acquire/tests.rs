@@ -8,17 +8,13 @@ use futures_util::FutureExt as _;
 use tokio::time::{advance, sleep};
 
 use super::*;
-use crate::backend::tests::RESPONSE_TIMEOUT;
+use crate::backend::tests::{RESPONSE_TIMEOUT, core_on, wanted_lease};
 use crate::backend::ticket::{Rank, Ticket};
 use crate::backend::{Backend, BoxFuture, Check, Claim, Extended, HandedOver, Limits, Released, StoreFuture};
-use crate::call_site::CallSite;
-use crate::core::{Core, Settings};
-use crate::lease::await_loss;
-use crate::lease_state::LeaseState;
+use crate::core::Core;
 use crate::queue::unsettled::InFlightRelease;
-use crate::token::Token;
 use crate::topology::{Topology, TopologyKind};
-use crate::util::{OneOrMany, lock};
+use crate::util::lock;
 
 const KEY: &str = "lock:order:1";
 const TTL: Duration = Duration::from_secs(30);
@@ -70,14 +66,7 @@ impl Scripted {
         let replies = Mutex::new(replies.iter().copied().collect());
         let (asked, undone) = (Mutex::default(), Mutex::default());
         let store = Arc::new(Self { replies, hands_over, began: Instant::now(), asked, undone });
-        let settings = Settings {
-            prefix: "lock:".into(),
-            owner: None,
-            response_timeout: RESPONSE_TIMEOUT,
-            fence_expiry: TTL,
-            watches_lock_order: false,
-        };
-        let core = Core::new(Arc::<Self>::clone(&store), settings, |_, _| Box::pin(async {}), await_loss);
+        let core = core_on(Arc::<Self>::clone(&store));
         (store, core)
     }
 
@@ -143,6 +132,7 @@ impl Backend for Scripted {
         &'a self,
         _: &'a Claim,
         next: &'a Claim,
+        _: Option<Instant>,
         sent: &'a Unanswered,
     ) -> StoreFuture<'a, HandedOver> {
         Box::pin(async move {
@@ -182,11 +172,9 @@ impl Backend for Scripted {
 type Call = BoxFuture<'static, Result<LockGuard, LockError>>;
 
 fn call_with(core: &Arc<Core>, set: impl FnOnce(&mut LockOptions)) -> Call {
-    let (mut options, token, keys) = (LockOptions::default(), Token::nil(), OneOrMany::one(KEY.into()));
+    let mut options = LockOptions::default();
     set(&mut options);
-    let claim = Claim { keys, token: token.shared(), ttl: TTL, mode: options.mode(), fence: None };
-    let state = LeaseState::new(CallSite::new("order:<id>", "pay"), claim, token, false);
-    let lease = LeaseRef::of(core, Arc::new(state));
+    let lease = LeaseRef::of(core, Arc::new(wanted_lease(TTL, options.mode())));
     Box::pin(async move { acquire(&lease, &options).await })
 }
 

@@ -295,11 +295,12 @@ pub(crate) trait Backend: Any + Send + Sync {
     }
 
     /// Releases a claim, and asks for the next one in the same step, so that the lock is not free in between. `unanswered`
-    /// is that of the next one.
+    /// and the end of the wait are those of the next one.
     fn hand_over<'a>(
         &'a self,
         claim: &'a Claim,
         _next: &'a Claim,
+        _give_up: Option<Instant>,
         unanswered: &'a Unanswered,
     ) -> StoreFuture<'a, HandedOver> {
         Box::pin(async move {

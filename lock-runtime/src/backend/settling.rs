@@ -140,8 +140,6 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::options::Mode;
-    use crate::util::OneOrMany;
 
     const TTL: Duration = Duration::from_secs(10);
 
@@ -185,8 +183,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_key_that_is_found_is_not_all_there_is() {
         let key = Arc::new(AtomicBool::new(true));
-        let keys = OneOrMany::one(Arc::from("key"));
-        let claim = Claim { keys, token: Arc::from("token"), ttl: TTL, mode: Mode::Exclusive, fence: None };
+        let claim = Claim::exclusive("key", "token", TTL);
         let late = Arc::clone(&key);
         tokio::spawn(async move {
             sleep(TTL / 2).await;
@@ -214,8 +211,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_that_ends_late_may_still_have_delivered_a_request() {
         let key = Arc::new(AtomicBool::new(false));
-        let keys = OneOrMany::one(Arc::from("key"));
-        let claim = Claim { keys, token: Arc::from("token"), ttl: TTL, mode: Mode::Exclusive, fence: None };
+        let claim = Claim::exclusive("key", "token", TTL);
         let late = Arc::clone(&key);
         tokio::spawn(async move {
             sleep(TTL * 3 / 2).await;
@@ -257,9 +253,7 @@ mod tests {
     async fn what_may_still_be_sent_again_is_awaited() {
         for set_before in [true, false] {
             let key = Arc::new(AtomicBool::new(set_before));
-            let keys = OneOrMany::one(Arc::from("key"));
-            let claim =
-                Claim { keys, token: Arc::from("token"), ttl: TTL, mode: Mode::Exclusive, fence: None };
+            let claim = Claim::exclusive("key", "token", TTL);
             let resent = Resent { at: Instant::now() + TTL * 2, key: Arc::clone(&key) };
             let undoing = Granted { claim, key: Arc::clone(&key), is_known: false };
             settle(&undoing, &[Arc::new(resent)], patience()).await;
@@ -332,9 +326,7 @@ mod tests {
             ),
             (Says(Settled::Undone, 100), false, "undo 2, undo 5, convinced 5, undo 10, end 10"),
         ] {
-            let keys = OneOrMany::one(Arc::from("key"));
-            let claim =
-                Claim { keys, token: Arc::from("token"), ttl: TTL, mode: Mode::Exclusive, fence: None };
+            let claim = Claim::exclusive("key", "token", TTL);
             let undoing = Logged { claim, finds_key, began: Instant::now(), log: Vec::new().into() };
             let patience =
                 Patience { for_paths: second * 2, backoff: Backoff::new(second * 3, TTL), ..patience() };

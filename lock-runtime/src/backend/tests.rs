@@ -1,4 +1,4 @@
-//! A server that refuses whatever is asked, for tests of what is tried again, and how often.
+//! What unit tests share: claims, leases, and a store.
 
 use std::sync::Arc;
 
@@ -15,6 +15,44 @@ use crate::topology::TopologyKind;
 
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+impl Claim {
+    pub(crate) fn exclusive(key: &str, token: &str, ttl: Duration) -> Self {
+        Self {
+            keys: OneOrMany::one(key.into()),
+            token: token.into(),
+            ttl,
+            mode: Mode::Exclusive,
+            fence: None,
+        }
+    }
+}
+
+/// A lease of `lock:order:1` that is not granted yet. It goes by tokio's clock alone.
+pub(crate) fn wanted_lease(ttl: Duration, mode: Mode) -> LeaseState {
+    let token = Token::nil();
+    let claim = Claim { mode, ..Claim::exclusive("lock:order:1", token.as_str(), ttl) };
+    LeaseState::new(CallSite::new("order:<id>", "pay"), claim, token, false)
+}
+
+pub(crate) fn granted_lease(ttl: Duration) -> Arc<LeaseState> {
+    let lease = wanted_lease(ttl, Mode::Exclusive);
+    assert!(lease.grant(lease.now(), None));
+    Arc::new(lease)
+}
+
+/// The core of a manager whose own thread makes no renewals.
+pub(crate) fn core_on(backend: Arc<dyn Backend>) -> Arc<Core> {
+    let settings = Settings {
+        prefix: "lock:".into(),
+        owner: None,
+        response_timeout: RESPONSE_TIMEOUT,
+        fence_expiry: Duration::from_secs(30),
+        watches_lock_order: false,
+    };
+    Core::new(backend, settings, |_, _| Box::pin(async {}), lease::await_loss)
+}
+
+/// A server that refuses whatever is asked, for tests of what is tried again, and how often.
 #[derive(Default)]
 pub(crate) struct Refusing {
     /// When each request came.
@@ -24,27 +62,13 @@ pub(crate) struct Refusing {
 }
 
 impl Refusing {
-    /// A lease that was granted by such a server. The manager's own thread makes no renewals.
+    /// A lease that was granted by such a server.
     pub(crate) fn lease(self: &Arc<Self>, ttl: Duration) -> LeaseRef {
-        let settings = Settings {
-            prefix: "lock:".into(),
-            owner: None,
-            response_timeout: RESPONSE_TIMEOUT,
-            fence_expiry: ttl,
-            watches_lock_order: false,
-        };
-        let backend = Arc::clone(self) as Arc<dyn Backend>;
-        let core = Core::new(backend, settings, |_, _| Box::pin(async {}), lease::await_loss);
-        Self::another_lease(&core, ttl)
+        Self::another_lease(&core_on(Arc::<Self>::clone(self)), ttl)
     }
 
     pub(crate) fn another_lease(core: &Arc<Core>, ttl: Duration) -> LeaseRef {
-        let token = Token::nil();
-        let (keys, mode) = (OneOrMany::one("lock:order:1".into()), Mode::Exclusive);
-        let claim = Claim { keys, token: token.shared(), ttl, mode, fence: None };
-        let lease = LeaseState::new(CallSite::new("order:<id>", "pay"), claim, token, false);
-        assert!(lease.grant(lease.now(), None));
-        LeaseRef::of(core, Arc::new(lease))
+        LeaseRef::of(core, granted_lease(ttl))
     }
 
     pub(crate) fn within(&self) -> Duration {

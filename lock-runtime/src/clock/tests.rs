@@ -32,9 +32,15 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 static SUSPENDED: AtomicU64 = AtomicU64::new(0);
 
-/// How long this process believes to have been suspended.
-pub(super) fn suspended() -> Duration {
-    Duration::from_secs(SUSPENDED.load(Ordering::SeqCst))
+tokio::task_local! {
+    /// In its scope only tokio's clock counts. Else a test that has paused it takes a busy machine for a suspended one, and
+    /// sees the suspensions of other tests.
+    pub(crate) static ONE_CLOCK: ();
+}
+
+/// How long this process believes to have been suspended. None if there is no second clock.
+pub(super) fn suspended() -> Option<Duration> {
+    ONE_CLOCK.try_with(|()| ()).is_err().then(|| Duration::from_secs(SUSPENDED.load(Ordering::SeqCst)))
 }
 
 /// The locks of another machine, which goes on while this one is suspended.

@@ -7,6 +7,8 @@ mod joiners;
 mod output;
 pub(crate) mod reentrancy;
 mod run;
+#[cfg(test)]
+mod tests;
 
 pub use body::{ToItsEnd, Unjudged, WhileHeld};
 pub use call::{Call, NamesManager};

@@ -102,6 +102,8 @@ pub(super) struct Waiter<L> {
     pub(super) was_refused: bool,
     /// What it wants, if it has not asked yet and a release may ask for it.
     pub(super) wanted: Option<Arc<L>>,
+    /// When its `wait` is over, if it has one that ends.
+    pub(super) give_up: Option<Instant>,
     pub(super) changed: Notify,
 }
 
@@ -115,6 +117,7 @@ impl<L> Waiter<L> {
             mode: caller.mode,
             was_refused: !caller.may_ask_alongside,
             wanted: wanted.filter(|_| is_patient && caller.kept.is_none()).cloned(),
+            give_up: if let Wait::Until(until) = caller.wait { until } else { None },
             changed: Notify::new(),
         }
     }

@@ -236,10 +236,13 @@ impl Positions {
     }
 
     /// The next caller of this process, for the release of this one to ask for it in the same step: its place in the queue,
-    /// and what it wants. None if it asks for itself.
+    /// what it wants, and until when. None if it asks for itself.
     ///
     /// After its burst, this process lets others in, unless they have a queue.
-    pub(crate) fn next(&self, among_processes: bool) -> Option<(PositionId, Arc<LeaseState>)> {
+    pub(crate) fn next(
+        &self,
+        among_processes: bool,
+    ) -> Option<(PositionId, Arc<LeaseState>, Option<Instant>)> {
         self.first.slot.with(|queue| {
             let has_time_left = |fairness: &Fairness| fairness.has_time_left(Instant::now());
             let goes_on = among_processes || queue.fairness().is_none_or(has_time_left);

@@ -285,9 +285,9 @@ impl<L: Tenure> SlotQueue<L> {
     }
 
     /// The first in the queue, for the release of this holder to ask for it in the same step. None if it asks for itself.
-    pub(super) fn next(&self, standing: Standing) -> Option<(PositionId, Arc<L>)> {
+    pub(super) fn next(&self, standing: Standing) -> Option<(PositionId, Arc<L>, Option<Instant>)> {
         let first = self.queue.first().filter(|_| self.state.is_holder(standing))?;
-        Some((first.id, Arc::clone(first.wanted.as_ref()?)))
+        Some((first.id, Arc::clone(first.wanted.as_ref()?), first.give_up))
     }
 
     /// This holder's release was answered, and with it the first attempt of one in the queue: calls that one. If it has left,

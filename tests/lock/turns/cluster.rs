@@ -1,6 +1,6 @@
 //! Turns in a cluster, where each node passes on what is published at another one.
 
-use tests::cluster::{ClusterSet, Proxies};
+use tests::cluster::{ClusterSet, Proxies, slot_of};
 use tests::proxy::Command;
 
 use super::*;
@@ -94,4 +94,133 @@ async fn a_key_with_half_a_tag_has_no_queue() {
     release(waiter.await.unwrap().unwrap()).await;
     let sent = proxies.all().flat_map(Proxy::commands);
     assert!(sent.flat_map(|command| command.words()).all(|word| !word.starts_with("queue:{")));
+}
+
+/// Waits until so many listen to shard channels at the node of the lock. Redis 6.2 has none.
+async fn listening(cluster: &ClusterSet, channels: usize) {
+    if cluster.has_shard_channels().await {
+        let node = cluster.owner_of(KEY).await;
+        let named = async || node.call::<Vec<String>>(&["PUBSUB", "SHARDCHANNELS"]).await;
+        eventually("so many listen", PATIENCE, async || named().await.len() == channels).await;
+    }
+}
+
+/// How many published messages of either kind the node has sent to others. Here each node is a shard.
+async fn passed_on(node: &RedisServer) -> u64 {
+    let info: String = node.call(&["CLUSTER", "INFO"]).await;
+    let counts = info
+        .lines()
+        .filter_map(|line| line.strip_prefix("cluster_stats_messages_publish")?.split_once("_sent:"));
+    counts.map(|(_, count)| count.parse::<u64>().unwrap()).sum()
+}
+
+/// Hands the lock from one to the other, once that waits and is `ready`. Whether other shards were sent anything of that.
+async fn is_broadcast(cluster: &ClusterSet, both: &[(Proxies, LockManager); 2], ready: impl Future) -> bool {
+    let [(_, one), (_, other)] = both;
+    let node = cluster.owner_of(KEY).await;
+    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let waiter = waiting(other);
+    eventually("it waits", PATIENCE, async || node.exists(QUEUE).await).await;
+    ready.await;
+    // Behind the message that the other one waits.
+    release(one.lock(format!("{{{KEY}}}"), TTL).acquire().await.unwrap()).await;
+    let before = passed_on(node).await;
+    release(held).await;
+    let guard = waiter.await.unwrap().unwrap();
+    assert_eq!(node.get(KEY).await.as_deref(), Some(guard.token()));
+    release(guard).await;
+    passed_on(node).await > before
+}
+
+/// Promise 5, promise 10: also after the slot has moved, and has come back.
+#[tokio::test]
+async fn other_shards_hear_nothing_of_a_hand_over() {
+    let cluster = ClusterSet::start_small().await;
+    let both = two(&cluster).await;
+    let (slot, here) = (slot_of(KEY), cluster.owner_of(KEY).await);
+    let there = cluster.nodes().iter().find(|node| node.port() != here.port()).unwrap();
+    for (from, to) in [(here, there), (there, here), (here, there)] {
+        let is_broadcast = is_broadcast(&cluster, &both, listening(&cluster, 1)).await;
+        assert_eq!(is_broadcast, !cluster.has_shard_channels().await);
+        cluster.move_slots(slot..=slot, from, to).await;
+    }
+}
+
+/// Promise 10: it has the lock by the message alone, without a change of the key that would have it look.
+#[tokio::test]
+async fn a_waiter_reads_its_shard_channel() {
+    let cluster = ClusterSet::start_small().await;
+    let [(_way, one), (_other_way, other)] = two(&cluster).await;
+    let node = cluster.owner_of(KEY).await;
+    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let waiter = waiting(&other);
+    eventually("it waits", PATIENCE, async || node.exists(QUEUE).await).await;
+    listening(&cluster, 1).await;
+    let entry: String = node.call(&["LINDEX", QUEUE, "0"]).await;
+    let [channel, _, token] = entry.split(' ').collect::<Vec<_>>()[..] else { panic!("{entry}") };
+    let (name, shard) = (node.call::<String>(&["CLUSTER", "MYID"]).await, format!("{channel}:{QUEUE}"));
+    let [publish, channel] =
+        if cluster.has_shard_channels().await { ["SPUBLISH", &shard] } else { ["PUBLISH", channel] };
+    // Of a time that is never too long ago.
+    node.call::<()>(&[publish, channel, &format!("{name} 99999999999999 0 {token}")]).await;
+    let _guard = waiter.await.unwrap().unwrap();
+    assert_eq!(node.get(KEY).await.as_deref(), Some(held.token()), "it has not asked");
+}
+
+/// Promise 1, promise 10: the node ends the subscription with what looks like an answer. No request for a lock may get that.
+#[tokio::test]
+async fn a_slot_that_moves_under_a_waiter_mixes_up_no_answers() {
+    let cluster = ClusterSet::start_small().await;
+    let [(_way, one), (proxies, other)] = two(&cluster).await;
+    let (slot, here) = (slot_of(KEY), cluster.owner_of(KEY).await);
+    let there = cluster.nodes().iter().find(|node| node.port() != here.port()).unwrap();
+    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let waiter = waiting(&other);
+    let listens = proxies.before(here).wait_for("SSUBSCRIBE").await.connection;
+    listening(&cluster, 1).await;
+    cluster.move_slots(slot..=slot, here, there).await;
+    release(held).await;
+    release(waiter.await.unwrap().unwrap()).await;
+    let sent = proxies.before(here).commands();
+    assert!(!sent.iter().any(|sent| sent.connection == listens && sent.words().contains(&KEY.to_owned())));
+}
+
+/// Promise 9, promise 10.
+#[tokio::test]
+async fn without_the_right_to_shard_channels_all_nodes_hear_of_a_hand_over() {
+    let cluster = ClusterSet::start_small().await;
+    let node = cluster.owner_of(KEY).await;
+    for (without, channels) in [("-ssubscribe", 0), ("-spublish", 1)] {
+        if cluster.has_shard_channels().await {
+            node.call::<()>(&["ACL", "SETUSER", "default", "+@all", without]).await;
+        }
+        assert!(is_broadcast(&cluster, &two(&cluster).await, listening(&cluster, channels)).await);
+    }
+}
+
+/// Promise 1: a replica would pass on grants that its primary takes back.
+#[tokio::test]
+async fn shard_channels_of_another_node_are_not_listened_to() {
+    let cluster = ClusterSet::start_small().await;
+    let both = two(&cluster).await;
+    let [_, (proxies, other)] = &both;
+    let proxy = proxies.before(cluster.owner_of(KEY).await);
+    release(other.lock("order:1", TTL).acquire().await.unwrap()).await;
+    drop(proxy.take_commands());
+    // Not only the next one: the background thread connects, too.
+    proxy.every("CLUSTER", Fault::Answer(b"+another\r\n".to_vec()));
+    assert!(is_broadcast(&cluster, &both, proxy.wait_for("CLUSTER")).await);
+    assert!(!proxy.commands().iter().any(|sent| sent.is("SSUBSCRIBE")));
+}
+
+/// Promise 5: one connection, and one subscription for each lock.
+#[tokio::test]
+async fn a_process_that_waits_again_listens_already() {
+    let cluster = ClusterSet::start_small().await;
+    let both = two(&cluster).await;
+    for _ in 0..3 {
+        is_broadcast(&cluster, &both, listening(&cluster, 1)).await;
+    }
+    let sent = both[1].0.all().flat_map(Proxy::commands);
+    assert!(sent.filter(|sent| sent.is("SSUBSCRIBE")).count() <= 1);
 }

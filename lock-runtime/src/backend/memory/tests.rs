@@ -6,7 +6,7 @@ pub(super) const TTL: Duration = Duration::from_secs(10);
 const ANSWER: Duration = Duration::from_millis(100);
 
 pub(super) fn claim(key: &str, token: &str, mode: Mode) -> Claim {
-    Claim { keys: OneOrMany::one(key.into()), token: token.into(), ttl: TTL, mode, fence: None }
+    Claim { mode, ..Claim::exclusive(key, token, TTL) }
 }
 
 /// Promise 4: a key that can be taken is not listed as held.

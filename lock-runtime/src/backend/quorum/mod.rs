@@ -81,7 +81,7 @@ impl Quorum {
     ) -> Result<(VoterAnswers<T>, Rest<T>), StoreError> {
         needs_runtime()?;
         let question = |server| make(server, Arc::clone(&self.voters.get(server).backend));
-        Ok(self.voters.ask(None, question, decided).await)
+        Ok(self.voters.ask(None, question, |_| true, decided).await)
     }
 
     /// What a majority says; none while it says nothing.
@@ -305,7 +305,9 @@ impl Backend for Quorum {
                 Released::Unclear(_) => None,
             };
             let decided = |answers: &VoterAnswers<Released>| self.verdict(answers, is_done).is_some();
-            let (mut answers, mut rest) = self.voters.ask(None, release, decided).await;
+            // A server that has granted nothing is not asked.
+            let is_heard = |released: &Released| !matches!(released, Released::Expired);
+            let (mut answers, mut rest) = self.voters.ask(None, release, is_heard, decided).await;
             self.voters.ask_more(&mut answers, &mut rest).await;
             rest.go_on();
             match self.verdict(&answers, is_done) {

@@ -1114,8 +1114,9 @@ async fn a_slow_server_delays_the_first_call_only() {
         let servers = servers(3, Manners::default());
         let quorum = quorum(&servers);
         let cycle = async || {
-            let (claim, sent, began) = (claim(), Unanswered::default(), Instant::now());
+            let (claim, other, sent, began) = (claim(), claim(), Unanswered::default(), Instant::now());
             assert!(takes(&quorum, &claim, Ask::default(), &sent).await);
+            assert!(!takes(&quorum, &other, Ask::default(), &Unanswered::default()).await);
             quorum.release(&claim, Duration::ZERO, &sent).await.unwrap();
             began.elapsed()
         };

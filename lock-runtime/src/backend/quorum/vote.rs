@@ -72,7 +72,7 @@ pub(super) async fn vote(
             || is_hopeless && (answered >= majority || errors >= majority && is_clear)
             || is_refused_by_lead(answers)
     };
-    let (mut answers, mut rest) = voters.ask(lead, question, decided).await;
+    let (mut answers, mut rest) = voters.ask(lead, question, |_| true, decided).await;
     if count(&answers, VoterAnswer::is_granted) >= majority {
         ballot.wins();
         rest.go_on();
@@ -131,7 +131,7 @@ async fn take_back(
     answers: VoterAnswers<VoterAnswer>,
     mut rest: Rest<VoterAnswer>,
 ) -> VoteRefusals {
-    let is_awaited = voters.waits_for_others(&answers);
+    let is_awaited = voters.expects_more_soon(&answers);
     let out = (0..answers.len()).filter(|server| answers[*server].is_none());
     let mut out: Vec<_> = out.map(|server| ballot.late_question(server)).collect();
     let mut refusals = VoteRefusals::default();

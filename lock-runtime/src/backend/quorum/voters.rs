@@ -205,14 +205,17 @@ impl Voters {
     }
 
     /// Asks all servers at once, or the `lead` before the others, until it is `decided`; with what is still out then.
+    ///
+    /// Some questions are answered without a request. Only an answer that `is_heard` shows that its server is well.
     pub(super) async fn ask<T: Send + 'static, F: Future<Output = Result<T, StoreError>> + Send + 'static>(
         self: &Arc<Self>,
         lead: Option<usize>,
         question: impl Fn(usize) -> F,
+        is_heard: fn(&T) -> bool,
         decided: impl Fn(&VoterAnswers<T>) -> bool,
     ) -> (VoterAnswers<T>, Rest<T>) {
         let mut answers: VoterAnswers<T> = self.servers.iter().map(|_| None).collect();
-        let mut waves = self.waves(lead, question);
+        let mut waves = self.waves(lead, question, is_heard);
         let mut out = FuturesUnordered::new();
         let mut began = Instant::now();
         let mut next_wave = began;
@@ -249,7 +252,7 @@ impl Voters {
         rest: &mut Rest<T>,
     ) {
         let until = Instant::now() + self.soon();
-        while self.awaited(answers).any(|voter| !voter.is_slow()) {
+        while self.expects_more_soon(answers) {
             let Ok(next) = timeout_at(until, rest.next()).await else {
                 return self.awaited(answers).for_each(|voter| voter.is_slow.store(true, Ordering::Relaxed));
             };
@@ -263,6 +266,7 @@ impl Voters {
         self: &Arc<Self>,
         lead: Option<usize>,
         question: impl Fn(usize) -> F,
+        is_heard: fn(&T) -> bool,
     ) -> Vec<Vec<Put<T>>> {
         let (mut first, mut now, mut if_needed) = (Vec::new(), Vec::new(), Vec::new());
         for (server, voter) in self.servers.iter().enumerate() {
@@ -273,9 +277,12 @@ impl Voters {
             let voters = Arc::clone(self);
             let put: Put<T> = Box::pin(question(server).map(move |answer| {
                 let _trial = trial;
-                voters.servers[server].note(&answer);
-                if asked_while_slow.is_some_and(|asked| asked.elapsed() <= voters.soon()) {
-                    voters.servers[server].is_slow.store(false, Ordering::Relaxed);
+                if answer.as_ref().map_or_else(|error| !error.is_unasked(), is_heard) {
+                    let voter = &voters.servers[server];
+                    voter.note(&answer);
+                    if asked_while_slow.is_some_and(|asked| asked.elapsed() <= voters.soon()) {
+                        voter.is_slow.store(false, Ordering::Relaxed);
+                    }
                 }
                 (server, answer)
             }));
@@ -303,6 +310,11 @@ impl Voters {
     /// Whether a server that is not suspected is out.
     pub(super) fn waits_for_others<T>(&self, answers: &VoterAnswers<T>) -> bool {
         self.awaited(answers).next().is_some()
+    }
+
+    /// Whether one of them is not slow.
+    pub(super) fn expects_more_soon<T>(&self, answers: &VoterAnswers<T>) -> bool {
+        self.awaited(answers).any(|voter| !voter.is_slow())
     }
 
     fn awaited<T>(&self, answers: &VoterAnswers<T>) -> impl Iterator<Item = &Voter> {

@@ -76,6 +76,7 @@ impl Acknowledged {
         match answer {
             Ok(Value::Int(_)) => Ok(()),
             Ok(other) => Err(reply::unexpected(&other)),
+            Err(error) if error.code().is_none() => Err(reply::failed(&error)),
             // It was replaced a moment ago, and says so to the first request.
             Err(error) if reply::is_wait_of_replica(&error) => Ok(()),
             // It is loading its data, say: the first request is answered the same, and knows what to do.

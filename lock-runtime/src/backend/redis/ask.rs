@@ -172,9 +172,9 @@ impl Asker {
     fn survives(&self, link: &Link, error: &RedisError, was_resent: bool) -> Result<(), StoreError> {
         link.retire();
         self.source.note_trouble();
-        let kind = kind_of(error);
-        if was_resent || kind == StoreErrorKind::Nonsense || !self.source.reconnects() {
-            return Err(StoreError::new(kind, error.to_string()).because(error));
+        let error = reply::failed(error);
+        if was_resent || error.kind() == StoreErrorKind::Nonsense || !self.source.reconnects() {
+            return Err(error);
         }
         Ok(())
     }
@@ -318,11 +318,6 @@ fn sending(route: &mut Route, fresh: bool) -> Sending {
         None if fresh => Sending::Together,
         None => Sending::Alone,
     }
-}
-
-/// What it says that there was no reply.
-fn kind_of(error: &RedisError) -> StoreErrorKind {
-    if error.is_io_error() { StoreErrorKind::Connection } else { StoreErrorKind::Nonsense }
 }
 
 #[cfg(test)]

@@ -148,16 +148,20 @@ impl DetachedReleases {
         loop {
             self.wake.notified().await;
             let mut idle = 0;
-            while idle < IDLE_CHECKS {
+            while idle < IDLE_CHECKS || self.stays_awake() {
                 sleep(CHECK_INTERVAL).await;
                 idle = if self.check(answer_within) { 0 } else { idle + 1 };
             }
-            self.is_watched.store(false, Ordering::Release);
-            // A release that was entered just before the store above saw `is_watched` and sent no wake-up.
-            if !self.open().is_empty() && !self.is_watched.swap(true, Ordering::AcqRel) {
-                self.wake.notify_one();
-            }
         }
+    }
+
+    /// Ends the watch, unless a release has come since the last check. Under the lock of the list: so each release is either
+    /// seen here, or finds the thread asleep and wakes it.
+    fn stays_awake(&self) -> bool {
+        let open = self.open();
+        let any = !open.is_empty();
+        self.is_watched.store(any, Ordering::Release);
+        any
     }
 
     /// Removes what has ended or is overdue. Whether there was any entry.
@@ -266,5 +270,13 @@ mod tests {
             sleep(CHECK_INTERVAL).await;
             assert!(!releases.is_watched.load(Ordering::Acquire));
         }
+    }
+
+    /// Promise 3: it has found the thread awake, and has not woken it.
+    #[test]
+    fn a_release_that_comes_after_the_last_check_keeps_the_thread_awake() {
+        let releases = DetachedReleases { is_watched: true.into(), ..DetachedReleases::default() };
+        let _open = releases.begin(Box::new(|_| ()));
+        assert!(releases.stays_awake());
     }
 }

@@ -91,7 +91,7 @@ impl Asker {
                     redirected.push((index, claims[index], error));
                 }
             }
-            reply::parse_held(answer.map_err(|error| reply::refused(&error))?)
+            reply::parse_held(answer.map_err(|error| reply::failed(&error))?)
         };
         let mut outcomes: Vec<_> = answers.into_iter().enumerate().map(read).collect();
         if !redirected.is_empty() {
@@ -247,6 +247,7 @@ mod tests {
     };
     use super::*;
     use crate::backend::Backend as _;
+    use crate::error::StoreErrorKind;
     use Renewal::{Done, DoneInDoubt, Failed, Lost};
 
     const EXTENDS: Step = Says(":1");
@@ -316,5 +317,15 @@ mod tests {
         let (link, deadline) = (unused_link(), AnswerDeadline::start(Duration::from_millis(1)));
         let (again, _) = asker.extend_redirected(&link, refused, deadline, Detour::default()).await;
         assert!(again.is_empty() && Instant::now() < deadline.at());
+    }
+
+    /// Promise 4, promise 9: by this a quorum knows a server that is silent from one that answers.
+    #[tokio::test]
+    async fn a_renewal_without_a_reply_is_no_refusal() {
+        for (last, kind) in [(HangsUp, StoreErrorKind::Connection), (FORBIDS, StoreErrorKind::Refused)] {
+            let (mut server, backend) = Scripted::start(one_server).await;
+            let extended = server.plays(&[HangsUp, last], backend.extend_all(&[&claim("a")], TIMEOUT)).await;
+            assert_eq!(extended.answers[0].as_ref().unwrap_err().kind(), kind, "{last:?}");
+        }
     }
 }

@@ -443,6 +443,17 @@ mod tests {
         assert_eq!(request.settle(&claim("a"), Duration::ZERO).now_or_never(), Some(Settled::Answered));
     }
 
+    /// Promise 3: no task can await its answer there.
+    #[test]
+    fn a_request_that_is_dropped_outside_a_runtime_is_awaited_by_its_clean_up() {
+        let (answer, answered) = tokio::sync::oneshot::channel::<Value>();
+        let request = GivenRequest::new(Box::pin(async { Ok(answered.await.unwrap()) }), false);
+        assert!(request.answer().now_or_never().is_none());
+        assert_eq!(request.settle(&claim("a"), Duration::ZERO).now_or_never(), None);
+        answer.send(Value::Nil).unwrap();
+        assert_eq!(request.settle(&claim("a"), Duration::ZERO).now_or_never(), Some(Settled::Answered));
+    }
+
     /// Promise 3: the clean-up does not wait for an answer that cannot come.
     #[test]
     fn a_request_without_a_caller_ends_with_its_runtime() {

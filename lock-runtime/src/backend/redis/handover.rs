@@ -155,7 +155,7 @@ impl RedisBackend {
         }
         let ticket = &turns.place(claim, unanswered);
         let (asked, waits) = (Moment::now(), ask.queues == Queues::Stays);
-        let asks = Some(Asking { claim, ticket, asked, waits, dead: ask.dead });
+        let asks = Some(Asking { claim, ticket, asked, waits, give_up: ask.give_up, dead: ask.dead });
         let turn = Turn { turns, runtime, gives_up: None, asks, since: 0 };
         let answer = self.take(claim, &turn, unanswered).await?;
         let attempt = answer.map_err(StoreError::from);
@@ -194,6 +194,7 @@ impl RedisBackend {
         &self,
         claim: &Claim,
         next: &Claim,
+        give_up: Option<Instant>,
         unanswered: &Unanswered,
     ) -> Result<HandedOver, Failure> {
         let Some((turns, runtime, _)) = self.turns(claim) else {
@@ -209,7 +210,7 @@ impl RedisBackend {
         }
         let since = wanted.map_or(0, |lock| lock.since);
         // Boxed: its state would be part of every hand-over within the process.
-        Box::pin(self.give_in_turn(claim, next, unanswered, turns, runtime, since)).await
+        Box::pin(self.give_in_turn(claim, next, give_up, unanswered, (turns, runtime), since)).await
     }
 
     /// The same through the queue of a lock that has not been free `since` then.
@@ -217,13 +218,14 @@ impl RedisBackend {
         &self,
         claim: &Claim,
         next: &Claim,
+        give_up: Option<Instant>,
         unanswered: &Unanswered,
-        turns: &Turns,
-        runtime: Handle,
+        (turns, runtime): (&Turns, Handle),
         since: u64,
     ) -> Result<HandedOver, Failure> {
         let ticket = &turns.place(next, unanswered);
-        let asks = Some(Asking { claim: next, ticket, asked: Moment::now(), waits: true, dead: &[] });
+        let asks =
+            Some(Asking { claim: next, ticket, asked: Moment::now(), waits: true, give_up, dead: &[] });
         let turn = Turn { turns, runtime, gives_up: Some(claim), asks, since };
         match self.take(claim, &turn, unanswered).await {
             None => self.give_up_only(claim, unanswered).await,

@@ -23,6 +23,7 @@ use super::recent::RecentReleases;
 use super::reply::{self, ErrorClass};
 use super::resolver::Resolver;
 use super::scripts;
+use super::shard::ShardListener;
 use super::tracking::{Pushes, Tracking};
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -156,6 +157,7 @@ impl Handshake {
         let beats = runtime.spawn(async move { beating.run(response_timeout).await });
         let mut tasks = vec![pipeline_task.abort_handle(), wake.abort_handle(), beats.abort_handle()];
         tasks.extend(valid_for.map(|valid| self.log_in_later(&connection, valid, &health, runtime)));
+        tasks.extend(self.shard_listener(address, channels.as_ref()).map(|shard| shard.spawn(runtime)));
         let is_listening = Arc::new(AtomicBool::new(listens == Some(true)));
         if listens.is_none() {
             tasks.push(self.listen_later(channels, &is_listening, runtime));
@@ -188,6 +190,14 @@ impl Handshake {
         };
         let names = [turns.notices(), turns.grants(runtime)];
         Some(Channels { connection: connection.clone(), tracking: Arc::clone(tracking), names })
+    }
+
+    /// What listens to shard channels for a connection that takes turns in a cluster.
+    fn shard_listener(&self, address: &ConnectionAddr, channels: Option<&Channels>) -> Option<ShardListener> {
+        let channels = channels.filter(|_| self.expected == Expected::ClusterNode)?;
+        let Channels { tracking, names: [_, grants], .. } = channels;
+        let (dial, tracking, config) = (Arc::clone(&self.dial), Arc::clone(tracking), self.config());
+        Some(ShardListener { dial, address: address.clone(), config, tracking, grants: grants.clone() })
     }
 
     /// Listens to channels. Whether it can; none if the server cannot say that now.
@@ -230,23 +240,24 @@ impl Handshake {
         runtime.spawn(task).abort_handle()
     }
 
+    fn config(&self) -> AsyncConnectionConfig {
+        AsyncConnectionConfig::new()
+            // No time limits here: the callers limit the whole exchange, connecting included.
+            .set_connection_timeout(None)
+            .set_response_timeout(None)
+            .set_dns_resolver(self.resolver.clone())
+            .set_pipeline_buffer_size(CONNECTION_QUEUE)
+    }
+
     /// Connects, with RESP3 if the server knows it: then the server can push changes of keys.
     async fn connect(&self, address: &ConnectionAddr, ended: &Arc<AtomicBool>) -> Result<Opened, StoreError> {
-        let config = || {
-            AsyncConnectionConfig::new()
-                // No time limits here: the callers limit the whole exchange, connecting included.
-                .set_connection_timeout(None)
-                .set_response_timeout(None)
-                .set_dns_resolver(self.resolver.clone())
-                .set_pipeline_buffer_size(CONNECTION_QUEUE)
-        };
         if !self.resp2.load(Ordering::Relaxed) {
             let (client, valid_for) = self.dial.client(address, Some(ProtocolVersion::RESP3)).await?;
             let tracking = Arc::<Tracking>::default();
             let (ended, dial) = (Arc::clone(ended), Arc::clone(&self.dial));
             let releases = Arc::clone(&self.releases);
             let pushes = Pushes { tracking: Arc::clone(&tracking), ended, dial, releases };
-            let config = config().set_push_sender(pushes);
+            let config = self.config().set_push_sender(pushes);
             match client.get_multiplexed_async_connection_with_config(&config).await {
                 Ok(connection) => return Ok(Opened { connection, tracking: Some(tracking), valid_for }),
                 Err(error) if knows_no_resp3(&error) => {}
@@ -254,7 +265,7 @@ impl Handshake {
             }
         }
         let (client, valid_for) = self.dial.client(address, None).await?;
-        let connection = client.get_multiplexed_async_connection_with_config(&config()).await;
+        let connection = client.get_multiplexed_async_connection_with_config(&self.config()).await;
         let connection = connection.map_err(|error| self.failed(address, &error))?;
         self.resp2.store(true, Ordering::Relaxed);
         Ok(Opened { connection, tracking: None, valid_for })
@@ -314,7 +325,7 @@ impl Handshake {
                 // It has ended. Without RESP3 nothing else tells.
                 health.retire();
             }
-            reply::refused(&error)
+            reply::failed(&error)
         })
     }
 
@@ -375,7 +386,7 @@ fn knows_no_resp3(error: &RedisError) -> bool {
 mod tests {
     use std::io;
 
-    use super::super::link::tests::dial;
+    use super::super::tests::dial;
     use super::*;
 
     /// Promise 4.

@@ -416,4 +416,4 @@ fn error_reply(answer: Value) -> Result<Value, RequestError> {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

@@ -30,6 +30,7 @@ mod route;
 mod runtimes;
 mod scripts;
 mod sentinel;
+mod shard;
 mod slot;
 mod source;
 #[cfg(test)]
@@ -258,11 +259,12 @@ impl Backend for RedisBackend {
         &'a self,
         claim: &'a Claim,
         next: &'a Claim,
+        give_up: Option<Instant>,
         unanswered: &'a Unanswered,
     ) -> StoreFuture<'a, HandedOver> {
         Box::pin(async move {
             let under_way = self.under_way(claim, Duration::ZERO);
-            let handed_over = self.give_to_next(claim, next, unanswered).await?;
+            let handed_over = self.give_to_next(claim, next, give_up, unanswered).await?;
             if let Some(under_way) = under_way {
                 under_way.answered(claim.clone());
             }

@@ -391,7 +391,7 @@ impl Drop for PipelineTask {
 mod tests {
     use futures_util::FutureExt as _;
 
-    use super::super::link::tests::willing_server;
+    use super::super::tests::willing_server;
     use super::*;
 
     /// A task that runs only when the test polls it.

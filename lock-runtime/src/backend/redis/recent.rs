@@ -157,9 +157,8 @@ impl UnderWay {
 mod tests {
     use tokio::time::advance;
 
+    use super::super::tests::claim;
     use super::*;
-    use crate::options::Mode;
-    use crate::util::OneOrMany;
 
     /// The latest releases of one server.
     fn server() -> Arc<RecentReleases> {
@@ -168,11 +167,6 @@ mod tests {
 
     fn release(releases: &Arc<RecentReleases>, place: u16) -> UnderWay {
         UnderWay::begin(Arc::clone(releases), Place(place), Duration::ZERO)
-    }
-
-    fn claim(key: &str) -> Claim {
-        let (keys, ttl) = (OneOrMany::one(Arc::from(key)), Duration::from_secs(30));
-        Claim { keys, token: Arc::from("token"), ttl, mode: Mode::Exclusive, fence: None }
     }
 
     async fn due(releases: &RecentReleases) -> Vec<String> {

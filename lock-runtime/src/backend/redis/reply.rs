@@ -266,7 +266,7 @@ pub(super) fn parse_undo(answer: Result<Value, RedisError>, keys: usize) -> Resu
         Err(error) if is_wrong_type(&error) => Ok(false),
         // The script that acquires was refused at the same command.
         Err(error) if is_forbidden_to_scripts(&error) => Ok(false),
-        Err(error) => Err(refused(&error)),
+        Err(error) => Err(failed(&error)),
     }
 }
 
@@ -316,6 +316,16 @@ pub(super) fn per_command(answers: RedisResult<Vec<Value>>, count: usize) -> Vec
     }
 }
 
+/// An error reply, or the reason why there was no reply.
+pub(super) fn failed(error: &RedisError) -> StoreError {
+    if error.code().is_some() {
+        return refused(error);
+    }
+    let kind = if error.is_io_error() { StoreErrorKind::Connection } else { StoreErrorKind::Nonsense };
+    StoreError::new(kind, error).because(error)
+}
+
+/// Only for an error reply. Where there may have been none, use [`failed`].
 pub(super) fn refused(error: &RedisError) -> StoreError {
     match (error.code(), error.detail()) {
         (Some(UNACKNOWLEDGED), Some(text)) => StoreError::new(StoreErrorKind::NotReplicated, text),
@@ -339,13 +349,9 @@ pub(super) fn unexpected(value: &Value) -> StoreError {
 
 #[cfg(test)]
 mod tests {
+    use super::super::tests::error;
     use super::*;
     use redis::Parser;
-
-    fn error(reply: &str) -> RedisError {
-        let value = Parser::new().parse_value(format!("-{reply}\r\n").as_bytes()).unwrap();
-        value.extract_error().unwrap_err()
-    }
 
     /// Promise 4: what became of a release whose caller does not wait.
     #[test]

@@ -263,14 +263,14 @@ fn hand_over(claim: &Claim, next: &Claim, takes_turns: bool, by: By) -> Cmd {
 #[cfg(test)]
 mod tests {
     use super::super::slot::slot;
+    use super::super::tests::{claim, error};
     use super::*;
     use crate::key::shares_slot;
 
     /// Promise 4: what may be the work of an earlier sending is no news.
     #[test]
     fn some_answers_may_be_due_to_another_sending_of_the_same() {
-        let (keys, token) = (crate::util::OneOrMany::one("lock:a".into()), "token".into());
-        let claim = Claim { keys, token, ttl: Duration::from_secs(1), mode: Mode::Exclusive, fence: None };
+        let claim = claim("a");
         let met = |operation, answer| Request { claim: &claim, operation }.may_have_met_itself(&answer);
         assert!(met(Operation::Set, Value::Nil) && !met(Operation::Set, Value::Okay));
         let release = || Operation::Release(None);
@@ -295,7 +295,6 @@ mod tests {
     /// Promise 4, promise 9: a turn may have given the lock up before, and does not wait for a queue at another node.
     #[tokio::test]
     async fn some_answers_mean_more_to_a_turn() {
-        use super::super::tests::{claim, error};
         let (claim, turns) = (claim("a"), &super::super::turns::Turns::new().unwrap());
         let runtime = tokio::runtime::Handle::current();
         let turn = Turn { turns, runtime, gives_up: Some(&claim), asks: None, since: 0 };
@@ -309,7 +308,7 @@ mod tests {
     #[test]
     fn long_keys_and_tokens_are_sent_whole() {
         let long = &*"x".repeat(200);
-        let claim = |key: &str, token: &str| Claim { token: token.into(), ..super::super::tests::claim(key) };
+        let claim = |key: &str, token: &str| Claim { token: token.into(), ..claim(key) };
         let parts = |request: Request<'_>| -> Vec<String> {
             let sent = redis::parse_redis_value(&request.command(By::Hash).get_packed_command());
             redis::from_redis_value_ref(&sent.unwrap()).unwrap()

@@ -1,15 +1,23 @@
-//! The backend at a server that answers as a test says. No time limit is reached unless the test moves the clock.
+//! The server of all unit tests below this module, what else they share, and the tests of the backend itself.
+//!
+//! The server is [`serve`], on the runtime of the test. There are three ways to start it:
+//!
+//! - [`server`] answers by a function. A paused clock needs [`hold_clock`] then.
+//! - [`UnixServer`] does the same, for tests in which a paused clock runs on.
+//! - [`Scripted`] answers step by step. No time limit is reached unless a step moves the clock.
 
 use std::collections::VecDeque;
-use std::io::Write as _;
-use std::net::{TcpListener, TcpStream};
-use std::sync::mpsc::{Sender, channel};
-use std::thread;
+use std::future::ready;
+use std::sync::mpsc;
 
-use redis::{IntoConnectionInfo as _, Parser, RedisError};
+use redis::{ConnectionAddr, RedisError};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot::{Sender, channel};
 use tokio::time::{advance, pause, resume, timeout};
 
+use super::dial::AskForCredentials;
 use super::*;
 use crate::error::StoreErrorKind;
 use Step::{HangsUp, Says};
@@ -17,6 +25,113 @@ use Step::{HangsUp, Says};
 /// Long for any machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3000);
+
+/// Serves one connection. `answer` gets the words of each command, and gives the reply without its last line break. An empty
+/// reply is not sent, and `None` closes the connection.
+async fn serve<F: Future<Output = Option<String>>>(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    answer: impl Fn(String) -> F,
+) -> Option<()> {
+    #[allow(clippy::default_trait_access, reason = "`redis` does not export the type")]
+    let mut decoder = Default::default();
+    loop {
+        let command = redis::parse_redis_value_async(&mut decoder, &mut stream).await.ok()?;
+        let words: Vec<String> = redis::from_redis_value(command).ok()?;
+        let reply = answer(words.join(" ")).await?;
+        if !reply.is_empty() {
+            stream.write_all(format!("{reply}\r\n").as_bytes()).await.ok()?;
+        }
+    }
+}
+
+/// Serves all connections to a new port, which `answer` gets too.
+async fn listen<F: Future<Output = Option<String>> + Send + 'static>(
+    answer: impl Fn(String, u16) -> F + Clone + Send + 'static,
+) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            stream.set_nodelay(true).ok();
+            let answer = answer.clone();
+            tokio::spawn(serve(stream, move |command| answer(command, port)));
+        }
+    });
+    port
+}
+
+pub(super) async fn server(reply: impl Fn(&str) -> String + Clone + Send + 'static) -> ConnectionAddr {
+    local(listen(move |command, _| ready(Some(reply(&command)))).await)
+}
+
+/// A server without replicas, which answers `SAY reply` with the reply and agrees to all else.
+pub(super) async fn willing_server() -> ConnectionAddr {
+    server(|command| match command.split_once(' ') {
+        Some(("SAY", reply)) => reply.to_owned(),
+        Some(("WAIT", _)) => ":0".to_owned(),
+        _ => ":1".to_owned(),
+    })
+    .await
+}
+
+/// Until this is dropped, a paused clock does not jump while the test waits for a socket.
+pub(super) fn hold_clock() -> mpsc::Sender<()> {
+    let (held, end) = mpsc::channel();
+    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_secs(60)));
+    held
+}
+
+/// A Unix socket delivers at once, so the load of the machine does not show on a paused clock.
+#[cfg(unix)]
+pub(super) struct UnixServer {
+    path: std::path::PathBuf,
+    commands: Arc<std::sync::Mutex<Vec<String>>>,
+}
+
+#[cfg(unix)]
+impl UnixServer {
+    /// Each connection is served after this delay.
+    pub(super) fn start(delay: Duration, reply: impl Fn(&str) -> String + Clone + Send + 'static) -> Self {
+        let path = std::env::temp_dir().join(format!("{}.sock", getrandom::u64().unwrap()));
+        let listener = tokio::net::UnixListener::bind(&path).unwrap();
+        let server = Self { path, commands: Arc::default() };
+        let commands = Arc::clone(&server.commands);
+        let answer = move |command: String| {
+            commands.lock().unwrap().push(command.clone());
+            ready(Some(reply(&command)))
+        };
+        tokio::spawn(async move {
+            loop {
+                // A paused clock jumps to the next timer whenever a socket is waited for. This one keeps the jumps short.
+                let Ok(accepted) = timeout(Duration::from_millis(1), listener.accept()).await else {
+                    continue;
+                };
+                let connection = serve(accepted.unwrap().0, answer.clone());
+                tokio::spawn(async move {
+                    tokio::time::sleep(delay).await;
+                    connection.await
+                });
+            }
+        });
+        server
+    }
+
+    pub(super) fn address(&self) -> ConnectionAddr {
+        ConnectionAddr::Unix(self.path.clone())
+    }
+
+    /// How many commands began so.
+    pub(super) fn count(&self, beginning: &str) -> usize {
+        self.commands.lock().unwrap().iter().filter(|command| command.starts_with(beginning)).count()
+    }
+}
+
+#[cfg(unix)]
+impl Drop for UnixServer {
+    fn drop(&mut self) {
+        std::fs::remove_file(&self.path).ok();
+    }
+}
 
 pub(super) const GRANTS: Step = Says("*2\r\n:0\r\n:0");
 pub(super) const FORBIDS: Step = Says("-NOPERM no");
@@ -52,19 +167,27 @@ pub(super) struct Scripted {
 impl Scripted {
     /// A server, and a backend whose connection to it has been in use.
     pub(super) async fn start(source: fn(u16) -> Source) -> (Self, RedisBackend) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (port, (sender, requests)) = (listener.local_addr().unwrap().port(), unbounded_channel());
-        thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let sender = sender.clone();
-                thread::spawn(move || serve(&stream, port, &sender));
-            }
-        });
+        let (test, requests) = unbounded_channel();
+        let port = listen(move |command, port| Self::answer(command, port, test.clone())).await;
         let backend = RedisBackend::new(source(port), TIMEOUT);
         backend.asker.source.probe(AnswerDeadline::start(PATIENCE)).await.unwrap();
         let mut server = Self { requests, last_command: String::new() };
         server.plays(&[Says(":1")], backend.check(&claim("a"))).await.unwrap();
         (server, backend)
+    }
+
+    /// What concerns locks is answered by the test.
+    async fn answer(command: String, port: u16, test: UnboundedSender<Received>) -> Option<String> {
+        let reply = match command.split_once(' ') {
+            Some((name @ ("SET" | "EVAL" | "EVALSHA" | "SCAN"), _)) => {
+                let (sender, reply) = channel();
+                test.send((name.to_owned(), sender)).ok()?;
+                reply.await.ok()?
+            }
+            Some(("CLUSTER", "SLOTS")) => "*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n+127.0.0.1\r\n:PORT",
+            _ => "+OK",
+        };
+        Some(reply.replace("PORT", &port.to_string()))
     }
 
     /// The result of a call that sends a request for each step that reads one, and no other.
@@ -105,41 +228,28 @@ impl Scripted {
     }
 }
 
-/// Serves one connection. What concerns locks is answered by the test.
-fn serve(mut stream: &TcpStream, port: u16, test: &UnboundedSender<Received>) -> Option<()> {
-    let mut parser = Parser::new();
-    stream.set_nodelay(true).ok()?;
-    loop {
-        let command: Vec<String> = redis::from_redis_value_ref(&parser.parse_value(stream).ok()?).ok()?;
-        let answer = match command[0].as_str() {
-            "SET" | "EVAL" | "EVALSHA" | "SCAN" => {
-                let (sender, answer) = channel();
-                test.send((command[0].clone(), sender)).ok()?;
-                answer.recv().ok()?
-            }
-            "CLUSTER" if command[1] == "SLOTS" => "*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n+127.0.0.1\r\n:PORT",
-            _ => "+OK",
-        };
-        stream.write_all((answer.replace("PORT", &port.to_string()) + "\r\n").as_bytes()).ok()?;
-    }
+/// With these timeouts in milliseconds.
+pub(super) fn dial(response: u64, connect: u64, credentials: Option<AskForCredentials>) -> Dial {
+    let [response_timeout, connect_timeout] = [response, connect].map(Duration::from_millis);
+    let settings = DialSettings { connect_timeout, response_timeout, credentials, ..DialSettings::default() };
+    Dial::new("redis://127.0.0.1".parse().unwrap(), settings)
 }
 
-fn dial() -> Arc<Dial> {
-    let settings =
-        DialSettings { connect_timeout: TIMEOUT, response_timeout: TIMEOUT, ..DialSettings::default() };
-    Arc::new(Dial::new("redis://127.0.0.1".into_connection_info().unwrap(), settings))
+fn patient_dial() -> Arc<Dial> {
+    let millis = TIMEOUT.as_secs() * 1000;
+    Arc::new(dial(millis, millis, None))
 }
 
-fn local(port: u16) -> redis::ConnectionAddr {
-    redis::ConnectionAddr::Tcp("127.0.0.1".to_owned(), port)
+fn local(port: u16) -> ConnectionAddr {
+    ConnectionAddr::Tcp("127.0.0.1".to_owned(), port)
 }
 
 pub(super) fn one_server(port: u16) -> Source {
-    Connections::new(&Endpoint::At(local(port)), &dial(), Expected::Standalone).into()
+    Connections::new(&Endpoint::At(local(port)), &patient_dial(), Expected::Standalone).into()
 }
 
 pub(super) fn one_node(port: u16) -> Source {
-    Cluster::new(vec![local(port)], dial()).into()
+    Cluster::new(vec![local(port)], patient_dial()).into()
 }
 
 /// A link for a test that sends nothing over it.
@@ -148,12 +258,11 @@ pub(super) fn unused_link() -> link::Link {
 }
 
 pub(super) fn claim(key: &str) -> Claim {
-    let keys = crate::util::OneOrMany::one(key.into());
-    Claim { keys, token: "token".into(), ttl: TIMEOUT, mode: Mode::Exclusive, fence: None }
+    Claim::exclusive(key, "token", TIMEOUT)
 }
 
 pub(super) fn error(reply: &str) -> RedisError {
-    Parser::new().parse_value(format!("-{reply}\r\n").as_bytes()).unwrap().extract_error().unwrap_err()
+    redis::parse_redis_value(format!("-{reply}\r\n").as_bytes()).unwrap().extract_error().unwrap_err()
 }
 
 /// Promise 4: a plain `SET` says nothing of the holder, and is refused by a token that has none.
@@ -228,4 +337,16 @@ async fn a_search_begins_again_when_its_connection_ends_and_not_when_it_is_refus
     let found = server.plays(&[HangsUp, Says("*2\r\n$1\r\n0\r\n*1\r\n$1\r\na")], search()).await;
     assert_eq!(found.unwrap().keys, ["a"]);
     assert_eq!(server.plays(&[FORBIDS], search()).await.unwrap_err().kind(), StoreErrorKind::Refused);
+}
+
+/// Promise 4: an ended connection says nothing of the commands that a server has.
+#[tokio::test]
+async fn a_server_that_hangs_up_does_not_lack_wait() {
+    let port = listen(|command, _| ready((!command.starts_with("WAIT")).then(|| "+OK".to_owned()))).await;
+    let (connect_timeout, response_timeout, replicas) = (TIMEOUT, TIMEOUT, Some((1, PATIENCE)));
+    let settings = DialSettings { connect_timeout, response_timeout, replicas, ..DialSettings::default() };
+    let dial = Arc::new(Dial::new("redis://127.0.0.1".parse().unwrap(), settings));
+    let source = Source::from(Connections::new(&Endpoint::At(local(port)), &dial, Expected::Standalone));
+    let error = source.probe(AnswerDeadline::start(PATIENCE)).await.err().unwrap();
+    assert_eq!(error.kind(), StoreErrorKind::Connection, "{error}");
 }

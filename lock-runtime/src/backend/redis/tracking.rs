@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use redis::aio::{AsyncPushSender, SendError};
 use redis::{PushInfo, PushKind, Value};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, mpsc};
 
 use super::dial::Dial;
 use super::recent::RecentReleases;
@@ -35,6 +35,8 @@ pub(super) struct Tracking {
     pub(super) accepted: OnceCell<bool>,
     /// What messages of its server begin with: the name of a node of a cluster, else nothing. Unset if that is not known.
     pub(super) node: OnceLock<String>,
+    /// In a cluster: takes the keys in whose queues callers wait, for their [shard channels](super::shard).
+    pub(super) queued: OnceLock<mpsc::Sender<Arc<str>>>,
 }
 
 /// How many connections there were.
@@ -44,7 +46,8 @@ impl Default for Tracking {
     fn default() -> Self {
         let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         let (watchers, next_id) = (Mutex::default(), AtomicU64::new(0));
-        Self { connection, watchers, next_id, accepted: OnceCell::new(), node: OnceLock::new() }
+        let (node, queued) = (OnceLock::new(), OnceLock::new());
+        Self { connection, watchers, next_id, accepted: OnceCell::new(), node, queued }
     }
 }
 
@@ -69,12 +72,33 @@ impl Tracking {
         let watcher = Watcher { tracking: Arc::clone(self), keys: keys.to_vec(), id };
         let ticket = ticket.cloned();
         Box::pin(async move {
-            let _watcher = watcher;
             match ticket {
-                Some(ticket) => ticket.worth_asking(&news).await,
+                Some(ticket) => {
+                    watcher.note_queued();
+                    ticket.worth_asking(&news).await;
+                }
                 None => news.any().await,
             }
+            drop(watcher);
         })
+    }
+
+    /// Reads a message about a queue: of a grant `TIME SINCE TOKEN`, of a lock that is left free for a moment `free TOKEN`,
+    /// and of others who wait `TOKEN`. Those of other nodes are passed over.
+    pub(super) fn read(&self, dial: &Dial, message: &[Value]) -> Option<()> {
+        let [_, Value::BulkString(message)] = message else { return None };
+        let (turns, message) = (dial.turns()?, std::str::from_utf8(message).ok()?);
+        let message = message.strip_prefix(self.node.get()?.as_str())?;
+        let (first, rest) = message.split_once(' ').unwrap_or((message, ""));
+        match (first.parse(), rest.split_once(' ')) {
+            (Ok(at), Some((since, token))) => {
+                turns.note_wanted(token, since.parse().ok()?);
+                turns.grant(token, at, self.connection);
+            }
+            _ if first == "free" => turns.note_free(rest),
+            _ => turns.note_wanted(message, 0),
+        }
+        Some(())
     }
 
     fn notify(&self, key: &str) {
@@ -96,6 +120,15 @@ struct Watcher {
     tracking: Arc<Tracking>,
     keys: Vec<Arc<str>>,
     id: u64,
+}
+
+impl Watcher {
+    fn note_queued(&self) {
+        if let Some(queued) = self.tracking.queued.get() {
+            // Without room, its grant comes by the ordinary channel.
+            queued.try_send(Arc::clone(&self.keys[0])).ok();
+        }
+    }
 }
 
 impl Drop for Watcher {
@@ -121,26 +154,6 @@ pub(super) struct Pushes {
     pub(super) releases: Arc<RecentReleases>,
 }
 
-impl Pushes {
-    /// Reads a message about a queue: of a grant `TIME SINCE TOKEN`, of a lock that is left free for a moment `free TOKEN`,
-    /// and of others who wait `TOKEN`. Those of other nodes are passed over.
-    fn read(&self, message: &[Value]) -> Option<()> {
-        let [_, Value::BulkString(message)] = message else { return None };
-        let (turns, message) = (self.dial.turns()?, std::str::from_utf8(message).ok()?);
-        let message = message.strip_prefix(self.tracking.node.get()?.as_str())?;
-        let (first, rest) = message.split_once(' ').unwrap_or((message, ""));
-        match (first.parse(), rest.split_once(' ')) {
-            (Ok(at), Some((since, token))) => {
-                turns.note_wanted(token, since.parse().ok()?);
-                turns.grant(token, at, self.tracking.connection);
-            }
-            _ if first == "free" => turns.note_free(rest),
-            _ => turns.note_wanted(message, 0),
-        }
-        Some(())
-    }
-}
-
 impl AsyncPushSender for Pushes {
     fn send(&self, push: PushInfo) -> Result<(), SendError> {
         match push.kind {
@@ -162,7 +175,7 @@ impl AsyncPushSender for Pushes {
                 self.tracking.notify_all();
                 self.releases.note_disconnection();
             }
-            PushKind::Message => drop(self.read(&push.data)),
+            PushKind::Message => drop(self.tracking.read(&self.dial, &push.data)),
             _ => {}
         }
         Ok(())
@@ -199,7 +212,8 @@ mod tests {
             Pushes { tracking: Arc::default(), ended: Arc::default(), dial: Arc::new(dial), releases };
         pushes.tracking.node.set(String::new()).unwrap();
         let woken = pushes.tracking.watch(&lease.claim().keys, Some(&ticket));
-        pushes.read(&[Value::Nil, Value::BulkString(format!("free {}", ticket.token()).into_bytes())]);
+        let data = vec![Value::Nil, Value::BulkString(format!("free {}", ticket.token()).into_bytes())];
+        assert!(pushes.send(PushInfo { kind: PushKind::Message, data }).is_ok());
         assert!(tokio::time::timeout(FREE_FOR * 2, woken).await.is_ok());
     }
 }

@@ -20,7 +20,7 @@
 //!
 //! In a cluster every node passes on what another one has published, but counts only its own listeners when it grants a lock,
 //! and takes the grant back if there are none. So each message begins with the name of the node that has granted, and a
-//! connection believes only the node that it leads to.
+//! connection believes only the node that it leads to. Grants stay within their [shard](super::shard) where they can.
 //!
 //! It needs RESP3 and an account that may listen and publish. Where that is refused, waiters are woken by changes of the
 //! key, or poll.
@@ -56,6 +56,10 @@ const REFUSED_FOR: Duration = Duration::from_secs(10);
 /// When a key expires, each process looks so much later than the one before it in the queue, up to so many steps.
 const SPREAD: Duration = Duration::from_millis(2);
 const MOST_SPREAD: u32 = 50;
+/// A queue outlives a wait by this: the last request has to arrive, and that of the next caller, which takes the place over.
+const AFTER_WAIT: Duration = Duration::from_secs(1);
+/// No request has a queue stay for longer. A waiter asks again after a third of it at the latest.
+const LONGEST_KEPT: Duration = Duration::from_secs(30);
 
 /// What one manager knows of queues.
 pub(super) struct Turns {
@@ -242,7 +246,21 @@ pub(super) struct Asking<'a> {
     pub(super) asked: Moment,
     /// It waits if the lock is held.
     pub(super) waits: bool,
+    /// When its wait is over, if ever.
+    pub(super) give_up: Option<Instant>,
     pub(super) dead: &'a [Arc<str>],
+}
+
+impl Asking<'_> {
+    /// For how long it needs the queue.
+    fn needs_queue_for(self) -> Duration {
+        if !self.waits {
+            return Duration::ZERO;
+        }
+        let left =
+            self.give_up.map_or(Duration::MAX, |at| at.saturating_duration_since(self.asked.instant()));
+        left.saturating_add(AFTER_WAIT).min(LONGEST_KEPT)
+    }
 }
 
 impl Turn<'_> {
@@ -262,7 +280,7 @@ impl Turn<'_> {
             None => cmd.arg("").arg(0),
         };
         cmd.arg(format!("{}:", self.turns.notices())).arg(self.runtime.id().to_string());
-        cmd.arg(u8::from(self.asks.is_some_and(|asking| asking.waits))).arg(self.since);
+        cmd.arg(self.asks.map_or(0, |asking| millis_ceil(asking.needs_queue_for()))).arg(self.since);
         cmd.arg(millis_ceil(self.turns.stretch(key))).arg(millis_ceil(FREE_FOR)).arg(node);
         for token in self.asks.iter().flat_map(|asking| asking.dead) {
             cmd.arg(&**token);
@@ -387,7 +405,14 @@ mod tests {
     fn answer(turns: &Turns, gives_up: Option<&Claim>, numbers: &[i64], value: Option<&str>) -> Arc<Ticket> {
         let claim = &claim("own");
         let ticket = turns.place(claim, &Unanswered::default());
-        let asks = Some(Asking { claim, ticket: &ticket, asked: Moment::now(), waits: true, dead: &[] });
+        let asks = Some(Asking {
+            claim,
+            ticket: &ticket,
+            asked: Moment::now(),
+            waits: true,
+            give_up: None,
+            dead: &[],
+        });
         let mut parts: Vec<_> = numbers.iter().copied().map(Value::Int).collect();
         if let Some(value) = value {
             parts.extend([Value::Int(value.len().try_into().unwrap()), Value::BulkString(value.into())]);

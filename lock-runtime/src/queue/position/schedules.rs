@@ -114,7 +114,7 @@ fn one_key(give_up: fn(Positions)) {
                 positions.note_release(Instant::now());
                 let next = positions.next(true);
                 keys.end_turn(&[0]);
-                if let Some((next, _)) = next {
+                if let Some((next, ..)) = next {
                     made.fetch_add(1, Ordering::AcqRel);
                     positions.call(next, Box::new(MadeForNext(Arc::clone(&made))));
                 }

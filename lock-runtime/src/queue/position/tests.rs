@@ -6,11 +6,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::*;
-use crate::backend::Claim;
-use crate::call_site::CallSite;
+use crate::backend::tests::wanted_lease;
 use crate::queue::unsettled::{DeadToken, InFlightRelease};
-use crate::token::Token;
-use crate::util::OneOrMany;
 
 const PATIENCE: Duration = Duration::from_secs(1);
 const MS: Duration = Duration::from_millis(1);
@@ -51,9 +48,7 @@ fn at_once(entering: impl Future<Output = Entered>) -> Option<Positions> {
 }
 
 fn lease() -> Arc<LeaseState> {
-    let (token, keys) = (Token::nil(), OneOrMany::one("a".into()));
-    let claim = Claim { keys, token: token.shared(), ttl: PATIENCE * 60, mode: Mode::Exclusive, fence: None };
-    Arc::new(LeaseState::new(CallSite::new("a", "pay"), claim, token, false))
+    Arc::new(wanted_lease(PATIENCE * 60, Mode::Exclusive))
 }
 
 async fn grant(head: &Positions, round_trip: Duration) -> Arc<LeaseState> {

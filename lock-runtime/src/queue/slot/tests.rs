@@ -696,7 +696,7 @@ mod handing_over {
 
     /// The first in the queue is called with its first attempt.
     fn call(key: &mut Key, holder: Standing) -> Wake<FakeLease> {
-        let (next, _) = key.queue.next(holder).expect("one that can be asked for");
+        let (next, ..) = key.queue.next(holder).expect("one that can be asked for");
         key.queue.call(holder, next, MADE, key.now)
     }
 
@@ -731,7 +731,7 @@ mod handing_over {
         let mut key = Key::new();
         let (holder, _lease) = key.holder();
         let (first, second) = (key.waiter(patient()), key.waiter(patient()));
-        let (next, _) = key.queue.next(holder).unwrap();
+        let (next, ..) = key.queue.next(holder).unwrap();
         key.queue.leave(first.id, key.now).notify();
         assert_eq!(key.queue.call(holder, next, MADE, key.now).unclaimed, Some(MADE));
         assert_eq!(woken(&key.give_up(holder)), [second.id]);
@@ -1117,7 +1117,7 @@ mod in_any_order {
                     (Place::Asks(standing), self.key.queue.note_refusal(standing, true, self.key.now))
                 }
                 (Place::Holds { standing, .. }, Step::HandsOver) => match self.key.queue.next(standing) {
-                    Some((next, _)) => {
+                    Some((next, ..)) => {
                         (Place::Gone, self.key.queue.call(standing, next, "attempt", self.key.now))
                     }
                     None => (Place::Gone, self.key.give_up(standing)),

@@ -5,7 +5,8 @@ use tokio::time::timeout;
 
 use super::super::recent::UnderWay;
 use super::super::source::Source;
-use super::super::source::tests::{MS, WITHIN, any_link, at, claim, error, failing};
+use super::super::source::tests::{MS, WITHIN, at, failing};
+use super::super::tests::{claim, error, unused_link};
 use super::*;
 
 /// A cluster that cannot be reached, with this map.
@@ -32,7 +33,7 @@ fn route(key: &str) -> Route {
 
 /// After which pause a request goes to which node, when it has got this reply.
 fn follow(cluster: &Arc<Cluster>, route: &mut Route, reply: &str) -> (Duration, String) {
-    let Next::Again(pause) = cluster.after_reply(route, &any_link(), &error(reply)) else {
+    let Next::Again(pause) = cluster.after_reply(route, &unused_link(), &error(reply)) else {
         panic!("{reply}")
     };
     (pause, cluster.next_server(route).unwrap().name())
@@ -42,7 +43,7 @@ fn follow(cluster: &Arc<Cluster>, route: &mut Route, reply: &str) -> (Duration, 
 #[test]
 fn claims_are_grouped_by_their_nodes() {
     let source = Source::Cluster(cluster(&[("a", 1), ("b", 2), ("c", 1)]));
-    let claims = ["a", "b", "c"].map(|key| claim(&[key]));
+    let claims = ["a", "b", "c"].map(claim);
     assert_eq!(source.groups(&claims.each_ref()), [vec![0, 2], vec![1]]);
     assert_eq!(source.server_of(&claims[0]), source.server_of(&claims[2]));
     assert_ne!(source.server_of(&claims[0]), source.server_of(&claims[1]));
@@ -94,7 +95,7 @@ fn releases_follow_their_slots() {
     for key in ["a", "b"] {
         let place = route(key).place;
         let releases = Source::Cluster(Arc::clone(&cluster)).releases(place).unwrap();
-        UnderWay::begin(releases, place, Duration::ZERO).answered(claim(&[key]));
+        UnderWay::begin(releases, place, Duration::ZERO).answered(claim(key));
     }
     let due = || -> Vec<String> {
         let due = cluster.dial.undone().due().now_or_never().unwrap_or_default();

@@ -5,7 +5,7 @@ use tokio::task::yield_now;
 use tokio::time::{advance, sleep};
 
 use super::super::dial::{AskForCredentials, Credentials};
-use super::super::link::tests::{dial, hold_clock, server, willing_server};
+use super::super::tests::{dial, hold_clock, server, willing_server};
 use super::*;
 use crate::backend::BoxFuture;
 

@@ -1,69 +1,13 @@
-//! A link to a scripted server. Tests of other modules use that server too.
-
-use std::sync::mpsc;
+//! A link to a scripted server.
 
 use redis::aio::ConnectionLike;
 use redis::{Pipeline, RedisFuture};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 
 use super::super::detached::DetachedReleases;
-use super::super::dial::{AskForCredentials, Dial, DialSettings};
 use super::super::handshake::{Expected, Handshake};
+use super::super::tests::{claim, dial, server, willing_server};
 use super::*;
-use crate::options::Mode;
-use crate::util::OneOrMany;
-
-/// A server on this runtime. It answers each command with what `reply` makes of its words; with nothing if that is empty.
-pub(crate) async fn server(reply: impl Fn(&str) -> String + Clone + Send + 'static) -> ConnectionAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, reply.clone()));
-        }
-    });
-    ConnectionAddr::Tcp("127.0.0.1".to_owned(), port)
-}
-
-async fn serve(mut stream: TcpStream, reply: impl Fn(&str) -> String) -> redis::RedisResult<()> {
-    stream.set_nodelay(true)?;
-    #[allow(clippy::default_trait_access, reason = "`redis` does not export the type")]
-    let mut decoder = Default::default();
-    loop {
-        let command = redis::parse_redis_value_async(&mut decoder, &mut stream).await?;
-        let words: Vec<String> = redis::from_redis_value(command)?;
-        let answer = reply(&words.join(" "));
-        if !answer.is_empty() {
-            stream.writable().await?;
-            stream.try_write(format!("{answer}\r\n").as_bytes())?;
-        }
-    }
-}
-
-/// A server without replicas, which answers `SAY reply` with the reply and agrees to all else.
-pub(crate) async fn willing_server() -> ConnectionAddr {
-    server(|command| match command.split_once(' ') {
-        Some(("SAY", reply)) => reply.to_owned(),
-        Some(("WAIT", _)) => ":0".to_owned(),
-        _ => ":1".to_owned(),
-    })
-    .await
-}
-
-/// Until this is dropped, a paused clock does not jump while the test waits for a socket.
-pub(crate) fn hold_clock() -> mpsc::Sender<()> {
-    let (held, end) = mpsc::channel();
-    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_secs(60)));
-    held
-}
-
-/// With these timeouts in milliseconds.
-pub(crate) fn dial(response: u64, connect: u64, credentials: Option<AskForCredentials>) -> Dial {
-    let [response_timeout, connect_timeout] = [response, connect].map(Duration::from_millis);
-    let settings = DialSettings { connect_timeout, response_timeout, credentials, ..DialSettings::default() };
-    Dial::new("redis://127.0.0.1".parse().unwrap(), settings)
-}
 
 async fn open(address: &ConnectionAddr, expected: Expected, replicas: Option<u32>) -> Link {
     let acknowledged = replicas.map(|wanted| Arc::new(Acknowledged::new(wanted, Duration::from_secs(1))));
@@ -78,11 +22,6 @@ async fn link(replicas: Option<u32>) -> Link {
 
 fn say(reply: &str) -> Cmd {
     redis::cmd("SAY").arg(reply).clone()
-}
-
-fn claim() -> Claim {
-    let (keys, ttl) = (OneOrMany::one(Arc::from("key")), Duration::from_secs(30));
-    Claim { keys, token: Arc::from("token"), ttl, mode: Mode::Exclusive, fence: None }
 }
 
 /// A connection of an unknown type, which always has this reply.
@@ -136,7 +75,7 @@ async fn a_request_is_undone_only_by_a_release_at_a_server_that_cannot_be_replac
         let address =
             server(move |command| if command.starts_with("EVAL") { reply } else { "+OK" }.to_owned());
         let link = open(&address.await, expected, None).await;
-        assert_eq!(link.0.settle(&claim(), Duration::ZERO).await, settled, "{expected:?}, {reply}");
+        assert_eq!(link.0.settle(&claim("a"), Duration::ZERO).await, settled, "{expected:?}, {reply}");
     }
 }
 
@@ -160,7 +99,7 @@ async fn without_replicas_a_refusal_is_believed_and_a_grant_is_not() {
         assert!(matches!(refusal, Ok(Value::Int(0))), "{sending:?}");
     }
     let deadline = AnswerDeadline::start(Duration::from_secs(60));
-    let answers = link.send_all(&[&claim(), &claim()], vec![say(":1"), say(":0")], deadline).await;
+    let answers = link.send_all(&[&claim("a"), &claim("a")], vec![say(":1"), say(":0")], deadline).await;
     assert!(matches!(answers[..], [Err(_), Ok(Value::Int(0))]), "{answers:?}");
 }
 

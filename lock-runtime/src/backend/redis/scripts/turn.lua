@@ -5,7 +5,7 @@
 -- ARGV: 1 the token that is given up, or ''
 --       2 the token that asks for the lock, or '', and 3 its ttl in ms
 --       4 the beginning of all channels of its process, and 5 the rest of the one on which it listens
---       6 1 if it waits when the lock is held, else 0
+--       6 for how many ms it needs the queue if the lock is held; 0 if it does not wait
 --       7 since when the lock has not been free, in ms of the server's clock, or 0
 --       8 for how many ms that may last, and 9 for how many it is free then
 --       10 what its messages begin with: the name of the node in a cluster, else ''
@@ -19,7 +19,6 @@ local lock, queue = KEYS[1], KEYS[2]
 local given_up, token, ttl, process = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 -- A grant to another process is short: it may be stopped. It extends the lease once it is there.
 local SHORT = 1000
-local KEPT = 30000
 -- No token of this crate is as long as this. Others may set values of any size.
 local LONGEST = 2048
 
@@ -28,11 +27,17 @@ local set_repl = redis.set_repl or function() end
 
 -- Returns how many have heard it. Clients of the replicas must not: they are not counted, and would believe in a grant that is
 -- taken back because nobody has heard of it.
-local function publish(channel, message)
+local function publish(command, channel, message)
   set_repl(redis.REPL_NONE)
-  local heard_by = redis.pcall('PUBLISH', channel, ARGV[10] .. message)
+  local heard_by = redis.pcall(command, channel, ARGV[10] .. message)
   set_repl(redis.REPL_ALL)
   return type(heard_by) == 'number' and heard_by or 0
+end
+
+-- The same for a process that waits. A cluster sends PUBLISH to all nodes, so its shard channel comes first (shard.rs).
+local function inform(channel, message)
+  local heard_by = ARGV[10] ~= '' and publish('SPUBLISH', channel .. ':' .. queue, message) or 0
+  return heard_by > 0 and heard_by or publish('PUBLISH', channel, message)
 end
 
 local time = redis.call('TIME')
@@ -95,7 +100,7 @@ if not holder and given_up ~= '' and is_time then
   -- The first one to wait looks when that is over. The one that asks here learns it from the answer.
   for i, entry in ipairs(entries) do
     local channel, next = string.match(entry, '^(%S+) %d+ (.*)$')
-    if i == own or next and publish(channel, 'free ' .. next) > 0 then
+    if i == own or next and inform(channel, 'free ' .. next) > 0 then
       break
     end
   end
@@ -113,7 +118,7 @@ elseif not holder and (own or #entries == 0 or given_up ~= '' or ARGV[6] == '0')
     local channel, lease, next = string.match(entry, '^(%S+) (%d+) (.*)$')
     if next then
       redis.call('SET', lock, next, 'PXAT', now + math.min(tonumber(lease), SHORT))
-      local heard_by = publish(channel, now .. ' ' .. since .. ' ' .. next)
+      local heard_by = inform(channel, now .. ' ' .. since .. ' ' .. next)
       if heard_by > 0 then
         holder, heard = next, heard_by
         break
@@ -153,11 +158,14 @@ else
   elseif entries[own] ~= entry then
     redis.call('LSET', queue, before, entry)
   end
-  redis.pcall('PEXPIRE', queue, KEPT)
+  -- Another process may need it for longer.
+  if redis.call('PTTL', queue) < tonumber(ARGV[6]) then
+    redis.pcall('PEXPIRE', queue, ARGV[6])
+  end
   -- The first has the holder know that others wait. A token of this crate begins with the channel of its process.
   if before <= 0 and heard == 0 and type(holder) == 'string' and #holder < LONGEST then
     for mark in string.gmatch(holder, '(%x%x%x%x%x%x%x%x)%-%x%x%x%x%-8%x%x%x%-') do
-      heard = heard + publish('queue:' .. mark, holder)
+      heard = heard + publish('PUBLISH', 'queue:' .. mark, holder)
     end
   end
 end

@@ -3,11 +3,12 @@
 use tokio::time::advance;
 
 use super::super::dial::DialSettings;
-use super::super::source::tests::{MS, Scripted, WITHIN, at, dial};
+use super::super::source::tests::{MS, WITHIN, at, dial};
+use super::super::tests::UnixServer;
 use super::*;
 
 fn array(words: &[&str]) -> String {
-    String::from_utf8(redis::Cmd::new().arg(words).get_packed_command()).unwrap()
+    String::from_utf8(redis::Cmd::new().arg(words).get_packed_command()).unwrap().trim_end().to_owned()
 }
 
 /// The answer of a Sentinel that names the server at this port. The port is its epoch too.
@@ -16,7 +17,7 @@ fn answer(command: &str, port: &str) -> String {
         Some(("SENTINEL", "MASTER locks")) => array(&["name", "locks", "config-epoch", port]),
         Some(("SENTINEL", _)) => array(&["redis", port]),
         Some(("SUBSCRIBE", channel)) => array(&["subscribe", channel, "1"]),
-        _ => "+OK\r\n".to_owned(),
+        _ => "+OK".to_owned(),
     }
 }
 
@@ -25,7 +26,7 @@ fn sentinels(addresses: Vec<ConnectionAddr>) -> Sentinels {
     Sentinels::new(addresses, "locks".to_owned(), plain(), Arc::new(plain()))
 }
 
-fn listening_to(server: &Scripted) -> Arc<Sentinels> {
+fn listening_to(server: &UnixServer) -> Arc<Sentinels> {
     let sentinels = Arc::new(sentinels(vec![server.address()]));
     let listener = Arc::clone(&sentinels);
     tokio::spawn(async move { listener.listen().await });
@@ -36,8 +37,8 @@ fn listening_to(server: &Scripted) -> Arc<Sentinels> {
 #[tokio::test(start_paused = true)]
 async fn the_fastest_sentinel_does_not_have_the_last_word() {
     let servers = [(200, "1"), (400, "2"), (500, "3")]
-        .map(|(delay, port)| Scripted::start(MS * delay, move |command| answer(command, port)));
-    let sentinels = sentinels(servers.iter().map(Scripted::address).collect());
+        .map(|(delay, port)| UnixServer::start(MS * delay, move |command| answer(command, port)));
+    let sentinels = sentinels(servers.iter().map(UnixServer::address).collect());
     sentinels.ask_all(Instant::now() + WITHIN).await.unwrap();
     assert_eq!(sentinels.opinions().borrow().candidates(), [at(2)]);
     assert_eq!(sentinels.changes(), 2, "a connection to the first one is out of date");
@@ -49,9 +50,10 @@ async fn an_event_names_the_new_primary() {
     for (event, primary) in
         [("locks redis 1 redis 2", 2), ("locks2 redis 1 redis 2", 1), ("locks redis 1", 1)]
     {
-        let server = Scripted::start(Duration::ZERO, move |command| {
+        let server = UnixServer::start(Duration::ZERO, move |command| {
             let mut answer = answer(command, "1");
             if command.ends_with(PROMOTED) {
+                answer.push_str("\r\n");
                 answer.push_str(&array(&["message", SWITCHED, event]));
             }
             answer
@@ -65,8 +67,8 @@ async fn an_event_names_the_new_primary() {
 /// Promise 8, promise 11: a Sentinel that cannot be listened to is asked, and tried again, once a second.
 #[tokio::test(start_paused = true)]
 async fn without_events_sentinels_are_asked() {
-    let server = Scripted::start(Duration::ZERO, |command| {
-        if command.starts_with("SUBSCRIBE") { "-NOPERM no\r\n".to_owned() } else { answer(command, "1") }
+    let server = UnixServer::start(Duration::ZERO, |command| {
+        if command.starts_with("SUBSCRIBE") { "-NOPERM no".to_owned() } else { answer(command, "1") }
     });
     listening_to(&server);
     sleep(MS * 2500).await;
@@ -77,7 +79,7 @@ async fn without_events_sentinels_are_asked() {
 #[tokio::test(start_paused = true)]
 async fn a_quiet_sentinel_is_probed() {
     let (silence, is_silent) = watch::channel(false);
-    let server = Scripted::start(Duration::ZERO, move |command| {
+    let server = UnixServer::start(Duration::ZERO, move |command| {
         if *is_silent.borrow() { String::new() } else { answer(command, "1") }
     });
     let sentinels = listening_to(&server);

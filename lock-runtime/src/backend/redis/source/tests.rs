@@ -1,13 +1,9 @@
-//! Sources on a paused clock, and the servers that such tests need.
+//! Sources on a paused clock.
 #![cfg(unix)]
 
-use std::path::PathBuf;
 use std::sync::Mutex;
 
-use redis::aio::MultiplexedConnection;
-use redis::{ConnectionAddr, Parser};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{UnixListener, UnixStream};
+use redis::ConnectionAddr;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::address::single;
@@ -15,9 +11,9 @@ use super::super::ask::Asker;
 use super::super::dial::{AskForCredentials, DialSettings};
 use super::super::handshake::Expected;
 use super::super::recent::UnderWay;
+use super::super::tests::{UnixServer, claim, error, unused_link};
 use super::*;
 use crate::error::StoreErrorKind;
-use crate::options::Mode;
 use crate::util::lock;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
@@ -47,90 +43,11 @@ pub(crate) fn at(port: u16) -> ConnectionAddr {
     ConnectionAddr::Tcp("redis".to_owned(), port)
 }
 
-pub(crate) fn claim(keys: &[&str]) -> Claim {
-    let keys = keys.iter().map(|key| Arc::<str>::from(*key)).collect();
-    Claim { keys, token: Arc::from("token"), ttl: WITHIN, mode: Mode::Exclusive, fence: None }
-}
-
-pub(crate) fn error(reply: &str) -> RedisError {
-    let value = Parser::new().parse_value(format!("-{reply}\r\n").as_bytes()).unwrap();
-    value.extract_error().unwrap_err()
-}
-
-/// A link on which nothing is sent.
-pub(crate) fn any_link() -> Link {
-    Link::given(Given::pool(|| async { Err::<MultiplexedConnection, _>("none") }))
-}
-
-/// A server that answers what the test says. It runs on the test's runtime, and a Unix socket delivers at once: so the load of
-/// the machine does not show on a paused clock.
-pub(crate) struct Scripted {
-    path: PathBuf,
-    commands: Arc<Mutex<Vec<String>>>,
-}
-
-impl Scripted {
-    /// Each connection is served after this delay.
-    pub(crate) fn start(delay: Duration, answer: impl Fn(&str) -> String + Clone + Send + 'static) -> Self {
-        let path = std::env::temp_dir().join(format!("{}.sock", getrandom::u64().unwrap()));
-        let (listener, commands) = (UnixListener::bind(&path).unwrap(), Arc::new(Mutex::new(Vec::new())));
-        let server = Self { path, commands: Arc::clone(&commands) };
-        tokio::spawn(async move {
-            loop {
-                // A paused clock jumps to the next timer whenever a socket is waited for. This one keeps the jumps short.
-                let Ok(accepted) = timeout(MS, listener.accept()).await else { continue };
-                let mut stream = BufReader::new(accepted.unwrap().0);
-                let (answer, commands) = (answer.clone(), Arc::clone(&commands));
-                tokio::spawn(async move {
-                    sleep(delay).await;
-                    while let Some(command) = read_command(&mut stream).await {
-                        let reply = answer(&command);
-                        lock(&commands).push(command);
-                        stream.write_all(reply.as_bytes()).await.ok();
-                    }
-                });
-            }
-        });
-        server
-    }
-
-    /// It refuses commands that begin so, and accepts all others.
-    fn refusing(refused: &'static str, error: &'static str) -> Self {
-        Self::start(Duration::ZERO, move |command| {
-            if command.starts_with(refused) { format!("-{error}\r\n") } else { "+OK\r\n".to_owned() }
-        })
-    }
-
-    pub(crate) fn address(&self) -> ConnectionAddr {
-        ConnectionAddr::Unix(self.path.clone())
-    }
-
-    /// How many commands began so.
-    pub(crate) fn count(&self, beginning: &str) -> usize {
-        lock(&self.commands).iter().filter(|command| command.starts_with(beginning)).count()
-    }
-}
-
-impl Drop for Scripted {
-    fn drop(&mut self) {
-        std::fs::remove_file(&self.path).ok();
-    }
-}
-
-async fn read_command(stream: &mut BufReader<UnixStream>) -> Option<String> {
-    let mut words = Vec::new();
-    for _ in 0..read_length(stream).await? {
-        let mut word = vec![0; read_length(stream).await? + 2];
-        stream.read_exact(&mut word).await.ok()?;
-        words.push(String::from_utf8_lossy(&word).trim_end().to_owned());
-    }
-    Some(words.join(" "))
-}
-
-async fn read_length(stream: &mut BufReader<UnixStream>) -> Option<usize> {
-    let mut line = String::new();
-    stream.read_line(&mut line).await.ok()?;
-    line.get(1..)?.trim_end().parse().ok()
+/// A server that refuses commands that begin so, and accepts all others.
+fn refusing(refused: &'static str, error: &'static str) -> UnixServer {
+    UnixServer::start(Duration::ZERO, move |command| {
+        if command.starts_with(refused) { format!("-{error}") } else { "+OK".to_owned() }
+    })
 }
 
 fn one_server(address: ConnectionAddr, dial: Dial) -> Connections {
@@ -139,7 +56,7 @@ fn one_server(address: ConnectionAddr, dial: Dial) -> Connections {
 
 /// A failover undoes one release, which is repeated at this server for so long at most.
 async fn repeat_at(server: Connections, within: Duration) {
-    UnderWay::begin(Arc::clone(server.releases()), Place(0), Duration::ZERO).answered(claim(&["a"]));
+    UnderWay::begin(Arc::clone(server.releases()), Place(0), Duration::ZERO).answered(claim("a"));
     server.releases().leave([Place(0)]);
     let asker = Asker { source: server.into(), response_timeout: WITHIN };
     timeout(within, asker.repeat_releases()).await.unwrap_err();
@@ -149,7 +66,7 @@ async fn repeat_at(server: Connections, within: Duration) {
 #[tokio::test(start_paused = true)]
 async fn a_release_is_not_repeated_in_vain() {
     for (refusal, sendings) in [("WRONGTYPE no string", 1), ("NOPERM no", 1), ("NOREPLICAS too few", 3)] {
-        let server = Scripted::refusing("EVAL", refusal);
+        let server = refusing("EVAL", refusal);
         repeat_at(one_server(server.address(), dial(DialSettings::default())), MS * 300).await;
         assert_eq!(server.count("EVAL"), sendings, "{refusal}");
     }
@@ -172,7 +89,7 @@ async fn a_replaced_primary_does_not_lack_wait() {
     for (refusal, connects) in
         [("ERR WAIT cannot be used with replica instances.", true), ("ERR unknown command 'WAIT'", false)]
     {
-        let server = Scripted::refusing("WAIT", refusal);
+        let server = refusing("WAIT", refusal);
         let dial = dial(DialSettings { replicas: Some((1, MS)), ..DialSettings::default() });
         let source = Source::from(one_server(server.address(), dial));
         assert_eq!(source.probe(AnswerDeadline::start(WITHIN)).await.is_ok(), connects, "{refusal}");
@@ -182,7 +99,7 @@ async fn a_replaced_primary_does_not_lack_wait() {
 /// Promise 8, promise 9: the connection to a replica is left, and that to a server which needs a moment is kept.
 #[tokio::test(start_paused = true)]
 async fn only_the_wrong_server_is_left() {
-    let server = Scripted::start(Duration::ZERO, |_| "+OK\r\n".to_owned());
+    let server = UnixServer::start(Duration::ZERO, |_| "+OK".to_owned());
     let source = Source::from(one_server(server.address(), dial(DialSettings::default())));
     for (reply, is_left) in [("LOADING data", false), ("BUSY script", false), ("READONLY replica", true)] {
         let mut route = Route::to(Place(0), Purpose::Plain);
@@ -203,15 +120,15 @@ fn failovers_are_followed_only_where_they_are_announced() {
     assert!(Source::from(watched).fails_over());
     assert!(Source::from(Cluster::new(vec![at(1)], data)).fails_over());
     assert!(!Source::from(one_server(at(1), plain())).fails_over());
-    assert!(!Source::Given(any_link()).fails_over());
+    assert!(!Source::Given(unused_link()).fails_over());
 }
 
 /// Promise 8, promise 9: where a name still leads to a replica, renewals try one more connection, and no third one.
 #[tokio::test(start_paused = true)]
 async fn renewals_leave_the_wrong_server_once() {
-    let server = Scripted::refusing("EVAL", "READONLY replica");
+    let server = refusing("EVAL", "READONLY replica");
     let source = one_server(server.address(), dial(DialSettings::default())).into();
     let asker = Asker { source, response_timeout: WITHIN };
-    assert!(asker.extend_all(&[&claim(&["a"])], WITHIN).await.answers[0].is_err());
+    assert!(asker.extend_all(&[&claim("a")], WITHIN).await.answers[0].is_err());
     assert_eq!(server.count("EVAL"), 2);
 }

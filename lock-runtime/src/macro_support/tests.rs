@@ -1,0 +1,123 @@
+//! Promise 3: annotated functions that are dropped at every point. In memory and small, so that Miri can run them.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::{LockError, LockErrorKind, LockManager, redis_lock};
+
+/// Short: a long lease has more points, and Miri takes seconds for each.
+const TTL: Duration = Duration::from_millis(500);
+const STEP: Duration = Duration::from_millis(10);
+
+/// It borrows from itself across an await, so it must not be moved.
+async fn work(time: Duration) -> Result<(), LockError> {
+    let mut steps = vec![1];
+    let borrowed = &mut steps;
+    sleep(time).await;
+    borrowed.push(2);
+    assert_eq!(steps, [1, 2]);
+    Ok(())
+}
+
+#[redis_lock(crate = crate, key = "a", ttl = TTL)]
+async fn plain() -> Result<(), LockError> {
+    work(STEP).await
+}
+
+#[redis_lock(crate = crate, key = "a", ttl = TTL, wait = TTL)]
+async fn waiting() -> Result<(), LockError> {
+    work(STEP).await
+}
+
+#[redis_lock(crate = crate, key = "a", ttl = TTL, renew, on_lost = cancel)]
+async fn renewed() -> Result<(), LockError> {
+    work(TTL + STEP).await
+}
+
+#[redis_lock(crate = crate, key = "a", ttl = TTL, release = background)]
+async fn in_background() -> Result<(), LockError> {
+    work(STEP).await
+}
+
+#[redis_lock(crate = crate, key = "a", ttl = TTL)]
+async fn joined() -> Result<(), LockError> {
+    tokio::try_join!(plain(), waiting()).map(drop)
+}
+
+/// Drops a call at one of its points: the even ones are just before a poll, the odd ones just after.
+async fn drop_at<F: Future>(point: usize, call: F) -> Option<F::Output> {
+    let (mut call, mut points) = (Box::pin(call), 0..point);
+    poll_fn(|cx| {
+        if points.next().is_none() {
+            return Poll::Ready(None);
+        }
+        match call.as_mut().poll(cx) {
+            Poll::Pending if points.next().is_none() => Poll::Ready(None),
+            polled => polled.map(Some),
+        }
+    })
+    .await
+}
+
+/// Drops a call at each point in turn, and gives back what it returns when it gets to its end.
+async fn leaves_no_lock<T>(call: impl AsyncFn(&LockManager) -> T) -> T {
+    for point in 0..100 {
+        let locks = LockManager::in_memory();
+        // So that an attempt has points, too. A release in memory has none.
+        locks.faults().unwrap().slow_down(STEP / 10);
+        let output = locks.scope(drop_at(point, call(&locks))).await;
+        // Long before a key would end by itself.
+        let next = locks.lock("a", TTL).wait(STEP * 10).acquire().await;
+        drop(next.unwrap_or_else(|error| panic!("at point {point}: {error}")));
+        assert_eq!(locks.shutdown(STEP * 10).await, Ok(()), "at point {point}");
+        if let Some(output) = output {
+            assert!(point > 4, "it waits for its lock and in its body");
+            return output;
+        }
+    }
+    panic!("the call does not end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plain_call_leaves_no_lock() {
+    leaves_no_lock(async |_| plain().await).await.unwrap();
+}
+
+/// One of the points is when it has just been given its turn.
+#[tokio::test(start_paused = true)]
+async fn a_call_that_waits_leaves_no_lock() {
+    let behind_a_holder = async |locks: &LockManager| {
+        let guard = locks.lock("a", TTL).acquire().await?;
+        tokio::spawn(async move {
+            sleep(STEP).await;
+            guard.release().await
+        });
+        waiting().await
+    };
+    leaves_no_lock(behind_a_holder).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewed_call_leaves_no_lock() {
+    leaves_no_lock(async |_| renewed().await).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_is_cancelled_by_its_loss_leaves_no_lock() {
+    let lost =
+        async |locks: &LockManager| locks.faults().unwrap().take_away_after("a", STEP, renewed()).await;
+    assert_eq!(leaves_no_lock(lost).await.unwrap_err().kind(), LockErrorKind::Lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_releases_in_the_background_leaves_no_lock() {
+    leaves_no_lock(async |_| in_background().await).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn joined_calls_leave_no_lock() {
+    leaves_no_lock(async |_| joined().await).await.unwrap();
+}
