@@ -450,3 +450,14 @@ impl LockManagerBuilder {
 fn configuration(text: &str) -> LockError {
     LockError::connect(address::configuration(text))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 1: as documented.
+    #[test]
+    fn a_counter_of_fencing_tokens_is_kept_for_seven_days() {
+        assert_eq!(LockManager::builder().fence_expiry.as_secs(), 604_800);
+    }
+}

@@ -405,4 +405,17 @@ mod tests {
         drop(lease);
         assert!(renewals.now_or_never().is_some());
     }
+
+    /// Promise 1: it may have been woken by news of a lease that the other task has to renew.
+    #[tokio::test(start_paused = true)]
+    async fn a_task_that_was_relieved_wakes_the_one_that_renews_now() {
+        let schedule = Arc::<Schedule>::default();
+        let relieved = schedule.take_over();
+        schedule.take_over();
+        schedule.changed().await;
+        let mut news = pin!(schedule.changed());
+        assert!(news.as_mut().now_or_never().is_none());
+        run(&schedule, &Weak::new(), relieved).await;
+        assert!(news.now_or_never().is_some());
+    }
 }

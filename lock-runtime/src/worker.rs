@@ -192,3 +192,21 @@ async fn work(mut given: mpsc::UnboundedReceiver<WorkerTask>) {
     }
     while jobs.join_next().await.is_some() {}
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 9: so the next need starts another one.
+    #[test]
+    fn a_thread_that_has_ended_is_not_up() {
+        let mut worker = Worker::default();
+        assert!(matches!(worker.start(), Started::Now) && worker.is_up());
+        worker.state().tasks = None;
+        // The thread shares the flag until it ends.
+        while Arc::get_mut(&mut worker.is_up).is_none() {
+            std::thread::yield_now();
+        }
+        assert!(!worker.is_up());
+    }
+}

@@ -420,6 +420,8 @@ async fn a_loss_is_said_once() {
     let deletes = ["run", "report", "--", "redis-cli", "-p", port.as_str(), "DEL", "lock:report"];
     let (status, _, said) = run(&server, &deletes).await;
     assert_eq!((status, said.matches("the lock was lost").count()), (0, 1), "{said}");
+    let (status, _, said) = run(&server, &["run", "report", "--", "true"]).await;
+    assert_eq!((status, said.matches("the lock was lost").count()), (0, 0), "{said}");
 }
 
 #[tokio::test]

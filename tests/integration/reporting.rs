@@ -879,3 +879,33 @@ async fn the_end_of_max_hold_is_a_warning_once_also_without_waiters() {
     guard.release().await;
     assert_eq!(said(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_max_hold_is_a_warning_when_a_waiter_takes_over() {
+    let (events, _installed) = Recorder::install();
+    // So short that the waiter has not begun to watch the holder's key.
+    let (locks, ttl) = (LockManager::in_memory(), Duration::from_millis(20));
+    let _overdue = locks.lock("order:7", ttl).max_hold(ttl * 2).await.unwrap();
+    let _next = locks.lock("order:7", ttl).wait(ttl * 100).await.unwrap();
+    assert_eq!(events.events().iter().filter(|event| event.field("outcome") == "max_hold").count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn mistakes_and_losses_are_counted() {
+    tests::events::keep_awake();
+    let recorder = DebuggingRecorder::new();
+    let _installed = metrics::set_default_local_recorder(&recorder);
+    let locks = LockManager::in_memory();
+    locks.lock("order:7", Duration::ZERO).await.unwrap_err();
+    let guard = locks.lock("order:7", Duration::from_secs(10)).await.unwrap();
+    assert!(locks.faults().unwrap().take_away("order:7"));
+    guard.lost().await;
+    let mut counted = BTreeMap::new();
+    for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
+        let (name, labels) = name_and_labels(&key);
+        counted.insert(format!("{name} {}", labels["outcome"]), value);
+    }
+    for counter in ["redis_lock_acquisitions_total invalid_option", "redis_lock_losses_total gone"] {
+        assert_eq!(counted.get(counter), Some(&DebugValue::Counter(1)), "{counted:?}");
+    }
+}

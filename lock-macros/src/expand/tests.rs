@@ -438,3 +438,12 @@ fn a_function_of_a_macro_may_never_return() {
     let code = attribute(quote!(key = "o", ttl = "30s"), &quote!(async fn f() -> #never { loop {} }));
     assert!(code.to_string().contains("Infallible"), "{code}");
 }
+
+/// Promise 6: the attribute brings no warning to a function whose output may be a future.
+#[test]
+fn clippy_lets_a_body_give_a_future_where_the_options_do() {
+    for (option, is_allowed) in [("renew", false), ("returns_future", true), ("or_else = refuse", true)] {
+        let expanded = expanded(&format!("{OPTIONS}, {option}"), "async fn f(id: u64) -> R { r() }");
+        assert_eq!(expanded.contains("async_yields_async"), is_allowed, "{option}: {expanded}");
+    }
+}

@@ -12,6 +12,7 @@ use crate::backend::tests::{RESPONSE_TIMEOUT, core_on, wanted_lease};
 use crate::backend::ticket::{Rank, Ticket};
 use crate::backend::{Backend, BoxFuture, Check, Claim, Extended, HandedOver, Limits, Released, StoreFuture};
 use crate::core::Core;
+use crate::lease_state::Loss;
 use crate::queue::unsettled::InFlightRelease;
 use crate::topology::{Topology, TopologyKind};
 use crate::util::lock;
@@ -354,4 +355,46 @@ async fn a_guard_shows_its_key_and_its_token() {
     let guard = call(&Scripted::start(&[]).1, TTL).await.unwrap();
     let shown = format!("{guard:?}");
     assert!(shown.contains(KEY) && shown.contains(guard.token()), "{shown}");
+}
+
+/// Promise 1, promise 10: a grant in turn is exclusive, and short at first.
+#[tokio::test(start_paused = true)]
+async fn only_a_waiter_for_a_plain_lock_joins_the_queue_of_the_store() {
+    for (mode, wait, hold_at_least, queues) in [
+        (Mode::Exclusive, TTL, None, Queues::Stays),
+        (Mode::Exclusive, Duration::ZERO, None, Queues::No),
+        (Mode::Exclusive, TTL, Some(TTL), Queues::No),
+        (Mode::Shared, TTL, None, Queues::No),
+    ] {
+        let (store, core) = Scripted::start(&[]);
+        let _asking = parked(call_with(&core, |options| {
+            (options.wait, options.hold_at_least) = (wait, hold_at_least);
+            options.set_mode(mode);
+        }));
+        assert_eq!(lock(&store.asked)[0].queues, queues, "{mode:?}, {wait:?}, {hold_at_least:?}");
+    }
+}
+
+/// Promise 8: a call that finds the way free costs a `SET`, also where other processes were met.
+#[tokio::test(start_paused = true)]
+async fn a_call_without_wait_watches_only_after_it_was_queued() {
+    let (store, core) = Scripted::handing_over(HandsOver::WithinProcess, &[Reply::Polled]);
+    call(&core, TTL).await.unwrap().release().await;
+    lock(&store.asked).clear();
+    let [first, queued] = [(); 2].map(|()| parked(call(&core, Duration::ZERO)));
+    drop(first);
+    let _held = queued.await.unwrap();
+    assert_eq!(lock(&store.asked).iter().map(|asked| asked.watch).collect::<Vec<_>>(), [false, true]);
+}
+
+/// Promise 5.
+#[tokio::test(start_paused = true)]
+async fn the_next_caller_asks_as_soon_as_the_lease_before_it_is_lost() {
+    let (store, core) = Scripted::start(&[]);
+    let held = call(&core, TTL).await.unwrap();
+    let next = tokio::spawn(call(&core, TTL));
+    sleep(MS).await;
+    assert!(core.lose(held.lease().state(), Loss::Deleted).is_some());
+    let _next = next.await.unwrap().unwrap();
+    assert_eq!(store.times(), [0, 11]);
 }

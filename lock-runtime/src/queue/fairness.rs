@@ -449,4 +449,20 @@ mod tests {
             assert_eq!(process.yields(1).is_zero(), !is_notified);
         }
     }
+
+    /// Promise 10: one turn that comes early does not mean that a process has left.
+    #[test]
+    fn a_round_shrinks_only_after_many_short_ones() {
+        let mut process = Looping::new();
+        process.hold(BURST);
+        process.is_refused();
+        process.hold(BURST);
+        process.fairness.round = 5;
+        let rounds = [(); 9].map(|()| {
+            process.is_refused();
+            process.hold(BURST);
+            process.fairness.round
+        });
+        assert_eq!(rounds, [5, 5, 5, 5, 5, 5, 5, 4, 4]);
+    }
 }

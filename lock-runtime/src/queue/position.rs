@@ -239,13 +239,10 @@ impl Positions {
     /// what it wants, and until when. None if it asks for itself.
     ///
     /// After its burst, this process lets others in, unless they have a queue.
-    pub(crate) fn next(
-        &self,
-        among_processes: bool,
-    ) -> Option<(PositionId, Arc<LeaseState>, Option<Instant>)> {
+    pub(crate) fn next(&self, have_queue: bool) -> Option<(PositionId, Arc<LeaseState>, Option<Instant>)> {
         self.first.slot.with(|queue| {
             let has_time_left = |fairness: &Fairness| fairness.has_time_left(Instant::now());
-            let goes_on = among_processes || queue.fairness().is_none_or(has_time_left);
+            let goes_on = have_queue || queue.fairness().is_none_or(has_time_left);
             if goes_on { queue.next(self.first.standing) } else { None }
         })
     }

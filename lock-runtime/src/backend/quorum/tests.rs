@@ -1133,3 +1133,21 @@ async fn a_slow_server_delays_the_first_call_only() {
         }
     }
 }
+
+/// Promise 1: an undo whose connection has ended may still arrive, and would take what a later vote was granted.
+#[tokio::test(start_paused = true)]
+async fn a_server_has_no_vote_while_an_undo_may_be_on_its_way() {
+    let (servers, quorum, claim) = scene("---");
+    let ballot = Ballot::new(&quorum.ballots, &claim);
+    let ask = || Arc::clone(&ballot).ask(0, waiting(), Vec::new());
+    let granted = ask().await.unwrap();
+    servers[0].behaves(Manners { arrives_after: TTL * 3 / 4, is_adrift: Some(true), ..Manners::default() });
+    tokio::spawn(granted.turn.give_back());
+    sleep(MS).await;
+    servers[0].behaves(Manners::default());
+    sleep(TTL / 2).await;
+    assert!(!servers[0].has(&claim).await, "a second undo has arrived");
+    assert!(ask().await.is_err());
+    sleep(TTL).await;
+    assert!(ask().await.unwrap().is_granted());
+}

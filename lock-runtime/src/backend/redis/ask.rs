@@ -388,4 +388,14 @@ mod tests {
     async fn a_request_that_is_answered_with_nonsense_is_not_sent_again() {
         assert_eq!(is_granted(&[Says("HTTP/1.1 400 Bad Request")]).await, Err(StoreErrorKind::Nonsense));
     }
+
+    /// Promise 4: the second sending may have been carried out before the first.
+    #[tokio::test]
+    async fn a_late_answer_says_that_its_request_was_sent_twice() {
+        let (mut server, backend) = Scripted::start(one_server).await;
+        let (claim, sent) = (claim("a"), Unanswered::default());
+        let asked = backend.asker.ask(Request::set(&claim), &sent, &[]);
+        let answer = server.plays(&[IsSilent, Holds, SaysLate("+OK")], asked).await;
+        assert!(answer.is_ok_and(|answer| answer.resent));
+    }
 }

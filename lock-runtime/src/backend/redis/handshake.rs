@@ -386,7 +386,7 @@ fn knows_no_resp3(error: &RedisError) -> bool {
 mod tests {
     use std::io;
 
-    use super::super::tests::dial;
+    use super::super::tests::{dial, error};
     use super::*;
 
     /// Promise 4.
@@ -404,5 +404,14 @@ mod tests {
             let error = handshake.failed(&tls, &io::Error::new(kind, text).into());
             assert_eq!(error.to_string().contains("may want a client certificate"), is_suggested, "{error}");
         }
+    }
+
+    /// Promise 9: servers and proxies say it in several ways. One that is only full is asked for RESP3 again.
+    #[test]
+    fn resp3_is_given_up_only_where_it_is_not_understood() {
+        assert!(knows_no_resp3(&(ErrorKind::RESP3NotSupported, "no HELLO").into()));
+        assert!(knows_no_resp3(&error("NOPROTO unsupported protocol version")));
+        assert!(knows_no_resp3(&error("ERR Unknown command 'HELLO'")));
+        assert!(!knows_no_resp3(&error("ERR max number of clients reached")));
     }
 }

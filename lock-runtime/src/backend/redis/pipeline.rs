@@ -391,6 +391,7 @@ impl Drop for PipelineTask {
 mod tests {
     use futures_util::FutureExt as _;
 
+    use super::super::detached::DetachedReleases;
     use super::super::tests::willing_server;
     use super::*;
 
@@ -449,5 +450,35 @@ mod tests {
         for request in [queued, pipeliner.send(redis::cmd("PING"))] {
             assert!(matches!(request.now_or_never(), Some(Err(RequestError::Failed(_)))));
         }
+    }
+
+    /// Promise 3: what the connection cannot take at once could be overtaken by its own clean-up.
+    #[tokio::test]
+    async fn pipelines_without_an_answer_never_fill_the_queue_of_the_connection() {
+        let (pipeliner, mut task) = task().await;
+        let _answer = pipeliner.send(redis::cmd("PING"));
+        let sent = || Sent { answers: Box::pin(std::future::pending()), callers: Vec::new() };
+        for (unanswered, can_send) in [(1, true), (CONNECTION_QUEUE - 1, false)] {
+            task.sent.resize_with(unanswered, sent);
+            assert_eq!(task.can_send(&Context::from_waker(Waker::noop())), can_send);
+        }
+    }
+
+    /// Promise 3: tokio keeps the task that was woken last for the caller's thread, which may stay busy.
+    #[tokio::test]
+    async fn a_detached_release_does_not_wake_the_pipeline_task_last() {
+        struct Named(&'static str, std::sync::mpsc::Sender<&'static str>);
+        impl std::task::Wake for Named {
+            fn wake(self: Arc<Self>) {
+                self.1.send(self.0).ok();
+            }
+        }
+        let ((pipeliner, task), (sender, order)) = (task().await, std::sync::mpsc::channel());
+        let waker = |name| Waker::from(Arc::new(Named(name, sender.clone())));
+        let (task, other) = (pin!(task), pin!(pipeliner.woken()));
+        assert!(task.poll(&mut Context::from_waker(&waker("pipeline"))).is_pending());
+        assert!(other.poll(&mut Context::from_waker(&waker("other"))).is_pending());
+        pipeliner.send_detached(redis::cmd("PING"), DetachedReleases::default().begin(Box::new(drop)));
+        assert_eq!(order.try_iter().collect::<Vec<_>>(), ["pipeline", "other"]);
     }
 }

@@ -326,7 +326,8 @@ async fn a_detached_release_without_an_answer_is_overdue_well_before_the_timeout
     let release = backend.releases.begin(Box::new(move |outcome| sender.send(outcome).unwrap()));
     release.mark_sent();
     tokio::spawn(backend.serve().unwrap());
-    assert!(matches!(timeout(within / 2, outcomes.recv()).await, Ok(Some(DetachedOutcome::Overdue))));
+    assert!(timeout(within / 8, outcomes.recv()).await.is_err(), "the server has time to answer");
+    assert!(matches!(timeout(within / 4, outcomes.recv()).await, Ok(Some(DetachedOutcome::Overdue))));
 }
 
 /// Promise 9.
@@ -337,6 +338,7 @@ async fn a_search_begins_again_when_its_connection_ends_and_not_when_it_is_refus
     let found = server.plays(&[HangsUp, Says("*2\r\n$1\r\n0\r\n*1\r\n$1\r\na")], search()).await;
     assert_eq!(found.unwrap().keys, ["a"]);
     assert_eq!(server.plays(&[FORBIDS], search()).await.unwrap_err().kind(), StoreErrorKind::Refused);
+    assert!(backend.topology().servers[0].is_connected, "a connection that answers is kept");
 }
 
 /// Promise 4: an ended connection says nothing of the commands that a server has.
@@ -349,4 +351,15 @@ async fn a_server_that_hangs_up_does_not_lack_wait() {
     let source = Source::from(Connections::new(&Endpoint::At(local(port)), &dial, Expected::Standalone));
     let error = source.probe(AnswerDeadline::start(PATIENCE)).await.err().unwrap();
     assert_eq!(error.kind(), StoreErrorKind::Connection, "{error}");
+}
+
+/// Promise 4.
+#[tokio::test]
+async fn a_grant_has_a_fencing_token_only_if_the_server_has_counted_one() {
+    let (mut server, backend) = Scripted::start(one_server).await;
+    let (claim, sent, ask) = (claim("a"), Unanswered::default(), Ask { watch: true, ..Ask::default() });
+    for (step, counted) in [(GRANTS, None), (Says("*2\r\n:0\r\n:1"), Some(1))] {
+        let attempt = server.plays(&[step], backend.acquire(&claim, ask, &sent)).await;
+        assert!(matches!(attempt, Ok(Attempt::Granted { fence }) if fence == counted), "{step:?}");
+    }
 }

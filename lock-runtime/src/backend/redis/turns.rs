@@ -549,4 +549,14 @@ mod tests {
             assert_eq!(woken.is_ok(), looks, "{left}, {before}, {value:?}");
         }
     }
+
+    /// Promise 8, promise 10.
+    #[test]
+    fn when_a_key_expires_waiters_look_in_the_order_of_the_queue() {
+        for (before, after) in [(0, 500), (1, 502), (1_000, 600)] {
+            let held = Turned::parse(&Value::Array([1, 500, 1_000, before, 1].map(Value::Int).into()));
+            let Ok(Turned::Held { expires_in, .. }) = held else { panic!("{before}") };
+            assert_eq!(expires_in, Some(MS * after));
+        }
+    }
 }

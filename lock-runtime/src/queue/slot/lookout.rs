@@ -82,3 +82,19 @@ impl Lookout {
         Some(if stayed { Looked::Ends } else { Looked::Again(now + INTERVAL) })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promise 5, promise 8: it is not woken at every hand-over, and not relied on if it never looks.
+    #[test]
+    fn a_new_lookout_has_two_intervals_for_its_first_look() {
+        let ids = std::iter::successors(Some(PositionId::FIRST), |id| Some(id.next()));
+        let queue: BTreeMap<_, _> = ids.zip(["first", "second", "last"]).collect();
+        let (mut lookout, now) = (Lookout::default(), Instant::now());
+        for (intervals, woken) in [(0, Some("last")), (1, None), (2, Some("last"))] {
+            assert_eq!(lookout.note_change(&queue, now + INTERVAL * intervals), [Some("first"), woken]);
+        }
+    }
+}

@@ -3,11 +3,13 @@
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
 
+use super::super::RedisBackend;
 use super::super::recent::UnderWay;
 use super::super::source::Source;
 use super::super::source::tests::{MS, WITHIN, at, failing};
 use super::super::tests::{claim, error, unused_link};
 use super::*;
+use crate::backend::Backend as _;
 
 /// A cluster that cannot be reached, with this map.
 fn cluster(owners: &[(&str, u16)]) -> Arc<Cluster> {
@@ -45,8 +47,9 @@ fn claims_are_grouped_by_their_nodes() {
     let source = Source::Cluster(cluster(&[("a", 1), ("b", 2), ("c", 1)]));
     let claims = ["a", "b", "c"].map(claim);
     assert_eq!(source.groups(&claims.each_ref()), [vec![0, 2], vec![1]]);
-    assert_eq!(source.server_of(&claims[0]), source.server_of(&claims[2]));
-    assert_ne!(source.server_of(&claims[0]), source.server_of(&claims[1]));
+    let backend = RedisBackend::new(source, WITHIN);
+    assert_eq!(backend.server_of(&claims[0]), backend.server_of(&claims[2]));
+    assert_ne!(backend.server_of(&claims[0]), backend.server_of(&claims[1]));
 }
 
 /// Promise 4: the nodes that are listed are those that own a slot, if only one.

@@ -6,7 +6,7 @@ use tokio::runtime::Handle;
 
 use super::super::detached::DetachedReleases;
 use super::super::handshake::{Expected, Handshake};
-use super::super::tests::{claim, dial, server, willing_server};
+use super::super::tests::{claim, dial, error, server, willing_server};
 use super::*;
 
 async fn open(address: &ConnectionAddr, expected: Expected, replicas: Option<u32>) -> Link {
@@ -24,7 +24,8 @@ fn say(reply: &str) -> Cmd {
     redis::cmd("SAY").arg(reply).clone()
 }
 
-/// A connection of an unknown type, which always has this reply.
+/// A connection of an unknown type, with this reply to each command. It refuses a pipeline of several commands as a cluster
+/// does, and answers no other one.
 #[derive(Clone)]
 struct Resending(&'static str);
 
@@ -37,9 +38,11 @@ impl ConnectionLike for Resending {
         &'a mut self,
         _: &'a Pipeline,
         _: usize,
-        _: usize,
+        count: usize,
     ) -> RedisFuture<'a, Vec<Value>> {
-        unreachable!("no pipeline is sent")
+        Box::pin(async move {
+            if count > 1 { Err(error("CROSSSLOT several slots")) } else { std::future::pending().await }
+        })
     }
 
     fn get_db(&self) -> i64 {
@@ -146,4 +149,25 @@ async fn only_a_silent_connection_takes_the_idle_ones_with_it() {
 
     drop((request, silent));
     assert!(busy.is_usable(), "each silent one counts once");
+}
+
+/// Promise 5, promise 9: so what other nodes have answered still counts.
+#[tokio::test(start_paused = true)]
+async fn a_silent_node_of_the_application_gets_most_of_the_time_and_not_all() {
+    let link = Link::given(Given::new(Resending(":1")));
+    let deadline = AnswerDeadline::start(Duration::from_secs(12));
+    let answers = link.send_all(&[&claim("a"), &claim("b")], vec![say(""); 2], deadline).await;
+    assert!(matches!(answers[..], [Err(_), Err(_)]), "{answers:?}");
+    assert_eq!(deadline.began().elapsed().as_secs(), 9);
+}
+
+/// Promise 5: they would keep the connection open.
+#[tokio::test]
+async fn the_tasks_of_a_link_end_with_it() {
+    let link = link(None).await;
+    let Channel::Own(own) = &*link.0 else { panic!() };
+    let (pipeliner, pulse) = (Arc::downgrade(&own.pipeliner), Arc::downgrade(&own.pulse));
+    drop(link);
+    tokio::spawn(async {}).await.unwrap();
+    assert_eq!((pipeliner.strong_count(), pulse.strong_count()), (0, 0));
 }

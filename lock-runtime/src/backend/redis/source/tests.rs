@@ -2,10 +2,12 @@
 #![cfg(unix)]
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redis::ConnectionAddr;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::super::RedisBackend;
 use super::super::address::single;
 use super::super::ask::Asker;
 use super::super::dial::{AskForCredentials, DialSettings};
@@ -13,6 +15,7 @@ use super::super::handshake::Expected;
 use super::super::recent::UnderWay;
 use super::super::tests::{UnixServer, claim, error, unused_link};
 use super::*;
+use crate::backend::{Ask, Backend as _, Queues, Unanswered};
 use crate::error::StoreErrorKind;
 use crate::util::lock;
 
@@ -131,4 +134,46 @@ async fn renewals_leave_the_wrong_server_once() {
     let asker = Asker { source, response_timeout: WITHIN };
     assert!(asker.extend_all(&[&claim("a")], WITHIN).await.answers[0].is_err());
     assert_eq!(server.count("EVAL"), 2);
+}
+
+/// Promise 5, promise 9: a request that has spent its time on a watch does not wait for the pulse as well.
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_that_falls_silent_is_left_after_a_third_of_the_timeout() {
+    let was_asked = Arc::new(AtomicBool::new(false));
+    let server = UnixServer::start(Duration::ZERO, move |command| {
+        let is_first_watch = command == "CLIENT TRACKING ON" && !was_asked.swap(true, Ordering::Relaxed);
+        if is_first_watch || command.starts_with("EVALSHA") { "" } else { ":1" }.to_owned()
+    });
+    let source = Source::from(one_server(server.address(), dial(DialSettings::default())));
+    let link = source.probe(AnswerDeadline::start(WITHIN)).await.unwrap().remove(0);
+    let (busy, began) = (link.clone(), Instant::now());
+    tokio::spawn(async move {
+        loop {
+            drop(busy.next_beat());
+            sleep(MS).await;
+        }
+    });
+    assert!(RedisBackend::new(source, WITHIN).check(&claim("a")).await.unwrap().held);
+    assert!(began.elapsed() < MS * 400, "{:?}", began.elapsed());
+    assert!(link.next_beat().is_some(), "it has a pulse");
+}
+
+/// Promise 10: it has to ask for tracking first.
+#[tokio::test(start_paused = true)]
+async fn the_first_waiter_of_a_connection_queues_also_with_a_short_timeout() {
+    let server = UnixServer::start(Duration::ZERO, |command| match command.split_once(' ') {
+        Some(("SUBSCRIBE", channels)) => {
+            let confirm = |channel| format!(">3\r\n+subscribe\r\n+{channel}\r\n:1");
+            channels.split(' ').map(confirm).collect::<Vec<_>>().join("\r\n")
+        }
+        // The lock is held.
+        Some(("EVALSHA", _)) => "*5\r\n:1\r\n:500\r\n:1000\r\n:0\r\n:1".to_owned(),
+        _ => "+OK".to_owned(),
+    });
+    let source = one_server(server.address(), dial(DialSettings::default()).with_turns());
+    let (backend, sent) = (RedisBackend::new(source, MS * 60), Unanswered::default());
+    backend.connect().await;
+    let ask = Ask { watch: true, queues: Queues::Stays, ..Ask::default() };
+    backend.acquire(&claim("a"), ask, &sent).await.unwrap();
+    assert!(sent.ticket().is_some());
 }
