@@ -266,7 +266,9 @@ fn no_example_takes_a_server_that_is_down_for_a_busy_lock() {
     let has = |text: &str, any: &[&str]| any.iter().any(|word| text.contains(word));
     let mut seen = 0;
     for (path, example) in of_pages.chain(of_programs) {
-        if has(example, &["409", "CONFLICT", "Conflict("]) {
+        // The output of a soak can have any number in it.
+        let is_output = example.contains("  violations  ");
+        if !is_output && has(example, &["409", "CONFLICT", "Conflict("]) {
             seen += 1;
             let asks = has(example, &["is_busy()", "LockError::Busy"]);
             let knows = has(example, &["503", "SERVICE_UNAVAILABLE", "ServiceUnavailable"]);
