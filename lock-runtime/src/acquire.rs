@@ -49,7 +49,7 @@ pub(crate) async fn acquire(lease: &LeaseRef, options: &LockOptions) -> Result<L
     let unanswered = Unanswered::default();
     let keeps = options.hold_at_least.is_some() || options.hold_after_ok.is_some();
     let mut acquisition = Acquisition {
-        lease: lease.clone(),
+        lease,
         unanswered,
         started: Instant::now(),
         wait: options.wait,
@@ -112,8 +112,8 @@ pub(crate) async fn acquire(lease: &LeaseRef, options: &LockOptions) -> Result<L
 /// One acquisition under way. Dropped before its end, and when it failed, it leaves what may have been sent to the
 /// background.
 #[expect(clippy::struct_excessive_bools, reason = "none of them depends on another")]
-struct Acquisition {
-    lease: LeaseRef,
+struct Acquisition<'a> {
+    lease: &'a LeaseRef,
     unanswered: Unanswered,
     started: Instant,
     wait: Duration,
@@ -144,7 +144,7 @@ struct Held {
     watch: Watch,
 }
 
-impl Acquisition {
+impl Acquisition<'_> {
     /// Waits for the turn, and then as the head for the lock. On the turn's end the next one is let in.
     async fn run(&mut self) -> Result<(), LockError> {
         let entry = self.lease.core().outstanding().enter(self.lease.state());
@@ -246,7 +246,7 @@ impl Acquisition {
             }
             needs_runtime().map_err(|cause| self.unavailable(cause))?;
             if head.watching && positions.resume() {
-                self.lease.core().note_waiter(&self.lease, self.is_in_turn());
+                self.lease.core().note_waiter(self.lease, self.is_in_turn());
                 Box::pin(head.sleep(positions, watch, self.lease.token().seed())).await;
             }
             if self.is_granted() {
@@ -382,14 +382,14 @@ enum AttemptEnd {
     Held(Held),
 }
 
-impl Drop for Acquisition {
+impl Drop for Acquisition<'_> {
     fn drop(&mut self) {
         if !self.unanswered.is_empty() {
             cleanup::acquisition(self.lease.clone(), &self.unanswered, false);
         }
         if !self.over {
             drop(self.positions.take());
-            observe::acquisition(&self.lease, self.started.elapsed(), Acquired::Cancelled);
+            observe::acquisition(self.lease, self.started.elapsed(), Acquired::Cancelled);
         }
     }
 }

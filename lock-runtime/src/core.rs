@@ -25,6 +25,8 @@ const MAX_IN_FLIGHT: usize = 128;
 /// While locks are waited for, the thread looks after its connection this often: an idle one may be closed.
 const CONNECTED_FOR: Duration = Duration::from_secs(10);
 
+// Not in the cache line of its reference count: all threads read the one and change the other, several times for each lock.
+#[repr(align(128))]
 pub(crate) struct Core {
     backend: Arc<dyn Backend>,
     queue: Arc<LocalQueue>,

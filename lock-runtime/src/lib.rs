@@ -18,6 +18,7 @@ mod error;
 mod holder;
 mod key;
 mod options;
+mod random;
 mod token;
 mod topology;
 

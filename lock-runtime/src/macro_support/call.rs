@@ -56,7 +56,6 @@ enum Phase {
 
 struct HeldCall {
     level: Arc<Level>,
-    lease: LeaseRef,
     span: Section,
     /// Watches over the lease, from the body's first wait on.
     lost: Option<BoxedFuture<()>>,
@@ -207,10 +206,10 @@ impl Call {
                     state.phase = Phase::Over;
                     return Poll::Ready(Ok(None));
                 }
-                Phase::Holding(held) if cancels && held.lease.is_lost() => {
+                Phase::Holding(held) if cancels && held.level.lease().is_lost() => {
                     held.span.within(|| body.cancel());
-                    let (lease, error) = (held.lease.clone(), held.lease.lost_error());
-                    let ended = std::mem::replace(&mut state.phase, Phase::Refused(error));
+                    let lease = held.level.lease().clone();
+                    let ended = std::mem::replace(&mut state.phase, Phase::Refused(lease.lost_error()));
                     lease.core().report_loss(lease.state(), lease.loss());
                     // With it the level; the release is left to the background: the caller has waited enough.
                     drop(ended);
@@ -312,8 +311,7 @@ impl Phase {
     }
 
     fn holding(level: Arc<Level>, span: Section) -> Self {
-        let lease = level.lease().clone();
-        Self::Holding(HeldCall { level, lease, span, lost: None })
+        Self::Holding(HeldCall { level, span, lost: None })
     }
 }
 
@@ -325,7 +323,7 @@ impl HeldCall {
 
     fn poll_lost(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let lost = self.lost.get_or_insert_with(|| {
-            let lease = self.lease.clone();
+            let lease = self.level.lease().clone();
             BoxedFuture::new(async move { lease.lost().await })
         });
         let ended = lost.poll(cx);

@@ -52,6 +52,8 @@ pub(super) enum Sending {
 pub(crate) struct Link(Arc<Channel>);
 
 #[allow(clippy::large_enum_variant, reason = "there is one for each connection, behind an `Arc`")]
+// Not in the cache line of its reference count, which each request changes.
+#[repr(align(128))]
 enum Channel {
     Own(OwnLink),
     Given(Given),

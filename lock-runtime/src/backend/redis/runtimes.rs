@@ -17,6 +17,8 @@ pub(super) struct FoundLink {
 }
 
 #[derive(Default)]
+// Each request locks it. That must not take its neighbours out of the caches of other processors.
+#[repr(align(128))]
 pub(super) struct Runtimes(Mutex<Vec<PerRuntime>>);
 
 struct PerRuntime {
