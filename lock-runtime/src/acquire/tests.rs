@@ -110,7 +110,10 @@ impl Backend for Scripted {
                 Reply::Queued => {
                     let ticket = sent.ticket_for(claim);
                     ticket.asks_on(0);
-                    ticket.note_rank(Rank { now: 0, before: 0, holder_knows: true }, at.into());
+                    ticket.note_rank(
+                        Rank { now: 0, before: 0, holder_knows: ticket::HolderKnows::Yes },
+                        at.into(),
+                    );
                     Some(Box::pin(async move { ticket.worth_asking(&ticket::News::default()).await }))
                 }
                 granted => {

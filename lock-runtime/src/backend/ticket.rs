@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{Either, select};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -24,6 +24,8 @@ use crate::util::lock;
 pub(crate) const SHORT: Duration = Duration::from_secs(1);
 /// A holder that knows of the queue hands the lock on. If it is free nevertheless, that is to let those in who do not queue.
 pub(crate) const FREE_FOR: Duration = Duration::from_millis(10);
+/// What a release has published may come so much later than the news that it has changed the key.
+const MESSAGE_LAG: Duration = Duration::from_millis(1);
 /// Each place further behind waits this much longer before it looks: all before it may have stopped.
 const STEP: Duration = Duration::from_millis(15);
 const LONGEST_STEPS: Duration = Duration::from_millis(500);
@@ -40,8 +42,16 @@ pub(crate) struct Rank {
     pub(crate) now: u64,
     /// How many processes are before this one.
     pub(crate) before: u32,
-    /// The holder knows that others wait.
-    pub(crate) holder_knows: bool,
+    pub(crate) holder_knows: HolderKnows,
+}
+
+/// Whether the holder knows that others wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HolderKnows {
+    No,
+    /// This request has informed it. Its release may be on the way already, and then that hands nothing on.
+    Soon,
+    Yes,
 }
 
 pub(crate) struct Ticket {
@@ -180,14 +190,15 @@ impl Ticket {
             let until = self.next_look();
             while !is_urgent() && timeout_at(until, news.any()).await.is_ok() {}
         };
-        let free = async {
-            self.free.notified().await;
-            // So the next request arrives when that time is over, and not a round trip later.
-            let round_trip = self.state().round_trip;
-            sleep(FREE_FOR.saturating_sub(round_trip)).await;
+        let worth_a_look = async {
+            // A lock that was left free has changed too, and that must not cut its free time short.
+            if let Either::Left(_) = select(pin!(self.free.notified()), pin!(changed)).await {
+                // So the next request arrives when that time is over, and not a round trip later.
+                let round_trip = self.state().round_trip;
+                sleep(FREE_FOR.saturating_sub(round_trip)).await;
+            }
         };
-        let (changed, free, granted) = (pin!(changed), pin!(free), pin!(self.granted.notified()));
-        select(select(changed, free), granted).await;
+        select(pin!(worth_a_look), pin!(self.granted.notified())).await;
     }
 
     /// When to look after a change of the key.
@@ -195,7 +206,11 @@ impl Ticket {
         let (now, state) = (Instant::now(), self.state());
         let Some((rank, ..)) = state.rank else { return now };
         let behind = (STEP * rank.before).min(LONGEST_STEPS);
-        let pause = if rank.holder_knows { FREE_FOR + behind } else { behind };
+        let pause = match rank.holder_knows {
+            HolderKnows::No => behind,
+            HolderKnows::Soon => MESSAGE_LAG,
+            HolderKnows::Yes => FREE_FOR + behind,
+        };
         state.next_look.map_or(now, |next| next.max(now)).max(now + pause)
     }
 
@@ -223,7 +238,7 @@ mod tests {
     }
 
     fn rank(now: u64) -> Rank {
-        Rank { now, before: 0, holder_knows: true }
+        Rank { now, before: 0, holder_knows: HolderKnows::Yes }
     }
 
     fn note_rank(ticket: &Ticket, rank: Rank) {
@@ -316,7 +331,7 @@ mod tests {
         let (ticket, news, began) = (ticket(), News::default(), Instant::now());
         let mut looks = 0;
         while began.elapsed() < Duration::from_secs(10) {
-            note_rank(&ticket, Rank { holder_knows: false, ..rank(0) });
+            note_rank(&ticket, Rank { holder_knows: HolderKnows::No, ..rank(0) });
             news.notify();
             assert!(waits(&ticket, &news).await <= INTERVAL);
             looks += 1;
@@ -327,7 +342,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn those_further_behind_look_later_and_a_grant_is_heard_at_once() {
         let (ticket, news) = (ticket(), News::default());
-        note_rank(&ticket, Rank { holder_knows: false, ..rank(0) });
+        note_rank(&ticket, Rank { holder_knows: HolderKnows::No, ..rank(0) });
         news.notify();
         assert_eq!(waits(&ticket, &news).await, Duration::ZERO, "the first, and the holder is in no queue");
         note_rank(&ticket, Rank { before: 2, ..rank(0) });
@@ -354,6 +369,16 @@ mod tests {
         ticket.note_rank(rank(0), asked.into());
         ticket.note_free();
         assert_eq!(waits(&ticket, &News::default()).await, FREE_FOR.saturating_sub(round_trip));
+    }
+
+    /// Promise 10.
+    #[tokio::test(start_paused = true)]
+    async fn a_change_does_not_shorten_the_time_for_which_a_lock_is_left_free() {
+        let (ticket, news) = (ticket(), News::default());
+        note_rank(&ticket, Rank { holder_knows: HolderKnows::Soon, ..rank(0) });
+        news.notify();
+        ticket.note_free();
+        assert_eq!(waits(&ticket, &news).await, FREE_FOR);
     }
 
     /// Promise 10: what is granted to one that has left is handed on at once.

@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use super::reply;
 use super::scripts::{By, TURN};
 use super::slot::same_slot;
-use crate::backend::ticket::{FREE_FOR, Rank, Ticket};
+use crate::backend::ticket::{FREE_FOR, HolderKnows, Rank, Ticket};
 use crate::backend::{Attempt, BoxFuture, Claim, Unanswered, Watch};
 use crate::clock::Moment;
 use crate::error::StoreError;
@@ -295,7 +295,7 @@ impl Turn<'_> {
         changed: Option<BoxFuture<'static, ()>>,
     ) -> Result<Option<Attempt>, StoreError> {
         let Some(Asking { claim, ticket, asked, .. }) = self.asks else { return Ok(None) };
-        match Turned::parse(answer)? {
+        match Turned::parse(answer, self.gives_up.is_some())? {
             Turned::Lost => {
                 ticket.close();
                 Ok(None)
@@ -315,7 +315,7 @@ impl Turn<'_> {
                     Some(rank) => ticket.note_rank(rank, asked),
                     None => ticket.close(),
                 }
-                if rank.is_some_and(|rank| !rank.holder_knows) {
+                if rank.is_some_and(|rank| rank.holder_knows == HolderKnows::No) {
                     self.turns.note_outsider(&claim.keys[0]);
                 }
                 if rank.is_some_and(|rank| rank.before == 0)
@@ -351,7 +351,7 @@ enum Turned {
 }
 
 impl Turned {
-    fn parse(value: &Value) -> Result<Self, StoreError> {
+    fn parse(value: &Value, has_given_up: bool) -> Result<Self, StoreError> {
         let parts = match value {
             Value::Int(0) => return Ok(Self::Lost),
             Value::Array(parts) => &parts[..],
@@ -370,8 +370,14 @@ impl Turned {
                 Value::Int(informed),
                 holder @ ..,
             ] => {
+                let holder_knows = match (informed, before) {
+                    (0, _) => HolderKnows::No,
+                    (_, 0) if !has_given_up => HolderKnows::Soon,
+                    // From one that came earlier, or because it was handed the lock.
+                    _ => HolderKnows::Yes,
+                };
                 let rank = u32::try_from(*before).ok();
-                let rank = rank.map(|before| Rank { now: time(*now), before, holder_knows: *informed > 0 });
+                let rank = rank.map(|before| Rank { now: time(*now), before, holder_knows });
                 let later = SPREAD * rank.map_or(0, |rank| rank.before.min(MOST_SPREAD));
                 let left = reply::time_left(*left);
                 let holder = reply::parse_named_holder(holder, left);
@@ -550,11 +556,24 @@ mod tests {
         }
     }
 
+    /// Promise 10: a holder may release before it hears that others wait. The lock is free then, and not on purpose.
+    #[tokio::test(start_paused = true)]
+    async fn one_that_has_just_informed_the_holder_looks_soon_after_a_change() {
+        for (gives_up, before, after) in [(None, 0, 1), (Some(claim("before")), 0, 10), (None, 1, 25)] {
+            let held = [1, 500, 1_000, before, 1];
+            let ticket = answer(&Turns::new().unwrap(), gives_up.as_ref(), &held, Some("other"));
+            let (news, changed) = (News::default(), Instant::now());
+            news.notify();
+            ticket.worth_asking(&news).await;
+            assert_eq!(changed.elapsed(), MS * after);
+        }
+    }
+
     /// Promise 8, promise 10.
     #[test]
     fn when_a_key_expires_waiters_look_in_the_order_of_the_queue() {
         for (before, after) in [(0, 500), (1, 502), (1_000, 600)] {
-            let held = Turned::parse(&Value::Array([1, 500, 1_000, before, 1].map(Value::Int).into()));
+            let held = Turned::parse(&Value::Array([1, 500, 1_000, before, 1].map(Value::Int).into()), false);
             let Ok(Turned::Held { expires_in, .. }) = held else { panic!("{before}") };
             assert_eq!(expires_in, Some(MS * after));
         }
