@@ -1,10 +1,12 @@
 //! Ten thousand tasks on a hundred keys.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lock_runtime::redis;
 use tests::measure::{Sample, Table};
 use tests::monitor::Monitor;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use crate::Bench;
@@ -13,7 +15,7 @@ use crate::report::Report;
 use crate::runtimes::Flavour;
 use crate::turns::{Entrant, take_turns};
 
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 11;
 const KEYS: usize = 100;
 /// How many want each of them.
 const EACH: usize = 100;
@@ -58,8 +60,24 @@ async fn orderly(floor: Floor, each: usize) -> Turn {
     Turn { seconds: began.elapsed().as_secs_f64(), failed }
 }
 
+/// The same crowd with the bare commands. Its tasks wait for a mutex of their key, so other processes would get no turn.
+async fn behind_mutexes(floor: Floor, each: usize) -> Turn {
+    let began = Instant::now();
+    let mut all = JoinSet::new();
+    for key in Key::range(1..=KEYS as u64) {
+        let floor = Arc::new(Mutex::new(floor.clone()));
+        for _ in 0..each {
+            let (floor, key) = (Arc::clone(&floor), key.clone());
+            all.spawn(async move { floor.lock().await.hold(&key, tokio::task::yield_now()).await.is_err() });
+        }
+    }
+    let failed = all.join_all().await.into_iter().filter(|failed| *failed).count();
+    Turn { seconds: began.elapsed().as_secs_f64(), failed }
+}
+
 struct Measured {
     floor: Sample,
+    mutexes: Entrant<Turn>,
     product: Entrant<Turn>,
     commands: f64,
     /// The turn of one that polls, with its commands for each hold; none if it was not through in time, or if the run is
@@ -73,14 +91,16 @@ async fn measure(bench: Bench) -> Measured {
     let product = Product::connect(&bench.place).await.expect("the product connects");
     crowd(product.clone(), each).await;
     let (_, commands) = counted(&bench, crowd(product.clone(), each), each).await;
+    let bare = floor.clone();
     let mut entrants = [
         Entrant::new(Floor::NAME, move || orderly(floor.clone(), each)),
+        Entrant::new("the same, all tasks behind mutexes", move || behind_mutexes(bare.clone(), each)),
         Entrant::new(Product::NAME, move || crowd(product.clone(), each)),
     ];
     take_turns(&mut entrants, bench.rounds(ROUNDS)).await;
     let polling = if bench.quick { None } else { polling(&bench, each).await };
-    let [floor, product] = entrants;
-    Measured { floor: floor.sample(|turn| turn.seconds), product, commands, polling }
+    let [floor, mutexes, product] = entrants;
+    Measured { floor: floor.sample(|turn| turn.seconds), mutexes, product, commands, polling }
 }
 
 async fn polling(bench: &Bench, each: usize) -> Option<(Turn, f64)> {
@@ -114,17 +134,17 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
         Table::new(["contender", "runtime", "wall over the floor's", "wall, s", "commands a hold", "failed"]);
     for flavour in Flavour::BOTH {
         let measured = flavour.run(measure(bench.clone()));
-        let Measured { floor, product, commands, polling } = &measured;
-        let failed: usize = product.turns.iter().map(|turn| turn.failed).sum();
-        let wall = product.sample(|turn| turn.seconds);
+        let Measured { floor, mutexes, product, commands, polling } = &measured;
+        let failed = |of: &Entrant<Turn>| of.turns.iter().map(|turn| turn.failed).sum::<usize>();
+        let wall = |of: &Entrant<Turn>| of.sample(|turn| turn.seconds);
         let mut row = |name: &str, cells: [String; 4]| {
             table.row([name.to_owned(), flavour.name().to_owned()].into_iter().chain(cells));
         };
         row(Floor::NAME, ["1".into(), floor.spread(2), "2.00".into(), "0".into()]);
-        row(
-            product.name,
-            [wall.over(floor).spread(2), wall.spread(2), format!("{commands:.2}"), failed.to_string()],
-        );
+        for (entrant, commands) in [(mutexes, 2.0), (product, *commands)] {
+            let (wall, failed) = (wall(entrant), failed(entrant).to_string());
+            row(entrant.name, [wall.over(floor).spread(2), wall.spread(2), format!("{commands:.2}"), failed]);
+        }
         let polled = match polling {
             Some((turn, commands)) => [
                 format!("{:.1}", turn.seconds / floor.median()),
@@ -138,9 +158,9 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
         row(Rlock::NAME, polled);
         let name = "10,000 tasks on 100 keys";
         report.commands(name, flavour, 1.3, *commands);
-        let over = wall.over(floor);
+        let over = wall(product).over(floor);
         report.timed(name, flavour, "wall ≤ 1.5 of the floor's", &over.spread(2), over.median() <= 1.5);
-        report.failures(name, flavour, failed);
+        report.failures(name, flavour, failed(product));
     }
     report.say(&table.markdown());
 }

@@ -101,7 +101,9 @@ async fn hand_over<C: Contender>(
     let busy_round_trip = ping(server).await;
     let body = async {
         child.say(&number.to_string());
-        // Nothing says that the other one waits by now but that it has had the time to.
+        // The other one is to wait by the release. It needs two round trips for that: one is refused, and one asks for news.
+        ping(server).await;
+        ping(server).await;
         tokio::time::sleep(pause).await;
         clock::now_ns()
     };

@@ -31,17 +31,18 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
         let course = &seen.together.course;
         let time = WINDOW.as_secs_f64() * 1_000.0 / course.in_time as f64;
         let beyond = time - course.held * 1_000.0 / course.waits.len() as f64;
-        let (time, beyond_text) = (format!("{time:.2}"), format!("{beyond:.2}"));
+        let (time_text, beyond_text) = (format!("{time:.2}"), format!("{beyond:.2}"));
         let shares = format!("{:.2}", seen.together.largest_over_smallest());
         table.row([
             processes.to_string(),
             format!("{:.2}", seen.commands),
-            time,
+            time_text.clone(),
             beyond_text.clone(),
             shares,
         ]);
         let row = format!("{processes} processes on one key");
         report.commands(&row, flavour, 3.0, seen.commands);
+        report.timed(&row, flavour, "≤ 2.2 ms a hold", &time_text, time <= 2.2);
         report.timed(&row, flavour, "≤ 1.2 ms a hold beyond the body", &beyond_text, beyond <= 1.2);
         report.failures(&row, flavour, seen.together.course.failed);
     }
