@@ -24,7 +24,7 @@ const VARIABLE: &str = "LOCK_RUNTIME_SOAK";
 /// What a child prints when it has ended well.
 pub(crate) const LAST_WORDS: &str = "all done";
 /// So many keys are wanted by one task of each process, all the time.
-const QUEUES: u64 = 4;
+pub(crate) const QUEUES: u64 = 4;
 /// And so many locks with two permits.
 const CROWDS: u64 = 2;
 /// How often it prints what it has counted.

@@ -5,6 +5,7 @@ use std::iter;
 use std::time::Duration;
 
 use crate::CHILDREN;
+use crate::child::QUEUES;
 use crate::random::Random;
 use crate::servers::ServerFault;
 use crate::topology::Topology;
@@ -30,9 +31,11 @@ pub(crate) enum Fault {
     FillMemory(Duration),
     /// The server's wall clock is set back by this much.
     SetClockBack(Duration),
-    /// The server closes all connections.
+    /// It is set forward by this much.
+    SetClockForward(Duration),
+    /// Each server closes all connections.
     CloseConnections,
-    /// The server forgets its scripts.
+    /// Each server forgets its scripts.
     ForgetScripts,
     /// A child is stopped (SIGSTOP) for longer than most leases last.
     PauseChild(usize, Duration),
@@ -63,14 +66,13 @@ type Maker = fn(&mut Random) -> Fault;
 
 /// One of each kind that a place has, longer or shorter, for one or for all.
 fn makers(topology: Topology) -> Vec<Maker> {
-    let own: &[Maker] = match topology {
-        Topology::Single => &SINGLE,
-        Topology::Sentinel => &REPLICATED,
-        Topology::Cluster => &[&REPLICATED[..], &[|_| Fault::Of(ServerFault::MoveSlots(40))]].concat(),
-        Topology::Quorum => &QUORUM,
-    };
-    let network: &[Maker] = if topology.replicas() > 0 { &[] } else { &NETWORK };
-    [own, network, &PROCESSES].concat()
+    match topology {
+        Topology::Single => [&SINGLE[..], &RESETS, &NETWORK, &PROCESSES].concat(),
+        Topology::Sentinel => [&REPLICATED[..], &PROCESSES].concat(),
+        Topology::Cluster => [&REPLICATED[..], &[MOVE_SLOTS], &PROCESSES].concat(),
+        Topology::Resharding => [&RESHARDING[..], &RESETS, &PROCESSES].concat(),
+        Topology::Quorum => [&QUORUM[..], &NETWORK, &PROCESSES].concat(),
+    }
 }
 
 /// What happens to the processes that lock.
@@ -89,15 +91,25 @@ static NETWORK: [Maker; 6] = [
     |random| Fault::BlackHole(whose(random), random.millis(300, 1_500)),
 ];
 
-static SINGLE: [Maker; 8] = [
+static SINGLE: [Maker; 7] = [
     |random| Fault::PauseServer(random.millis(300, 1_500)),
     |random| Fault::PauseClients(random.millis(300, 1_500)),
     |random| Fault::RestartServer(random.millis(0, 800)),
     |random| Fault::FillDisk(random.millis(100, 800)),
     |random| Fault::FillMemory(random.millis(300, 1_500)),
     |random| Fault::SetClockBack(random.millis(50, 2_000)),
-    |_| Fault::CloseConnections,
-    |_| Fault::ForgetScripts,
+    // No more than a lease allows for. A longer step breaks an assumption: `tests/lock/clocks.rs` has that.
+    |_| Fault::SetClockForward(Duration::from_millis(2)),
+];
+
+static RESETS: [Maker; 2] = [|_| Fault::CloseConnections, |_| Fault::ForgetScripts];
+
+const MOVE_SLOTS: Maker = |_| Fault::Of(ServerFault::MoveSlots(40));
+
+static RESHARDING: [Maker; 3] = [
+    MOVE_SLOTS,
+    |random| Fault::Of(ServerFault::MoveQueue(random.below(QUEUES))),
+    |_| Fault::Of(ServerFault::FailOver),
 ];
 
 static REPLICATED: [Maker; 5] = [
@@ -138,6 +150,7 @@ impl Fault {
             Self::FillDisk(_) => "disk full",
             Self::FillMemory(_) => "memory full",
             Self::SetClockBack(_) => "clock set back",
+            Self::SetClockForward(_) => "clock set forward",
             Self::CloseConnections => "connections closed by the server",
             Self::ForgetScripts => "scripts forgotten",
             Self::PauseChild(..) => "process paused",
@@ -155,6 +168,7 @@ impl Fault {
             Self::Of(ServerFault::LoseWrites(_)) => "primary killed with what no replica has",
             Self::Of(ServerFault::PauseReplicas(_)) => "replicas paused",
             Self::Of(ServerFault::MoveSlots(_)) => "slots moved",
+            Self::Of(ServerFault::MoveQueue(_)) => "lock moved with its queue",
             Self::Of(ServerFault::PauseSome(2, _)) => "minority paused",
             Self::Of(ServerFault::PauseSome(..)) => "majority paused",
             Self::Of(ServerFault::RestartOne(_)) => "server killed, restarted later",
@@ -172,7 +186,7 @@ impl fmt::Display for Fault {
             | Self::FillDisk(time)
             | Self::FillMemory(time)
             | Self::Split(time) => write!(f, ", for {time:?}"),
-            Self::SetClockBack(time) => write!(f, ", by {time:?}"),
+            Self::SetClockBack(time) | Self::SetClockForward(time) => write!(f, ", by {time:?}"),
             Self::CloseConnections | Self::ForgetScripts => Ok(()),
             Self::Of(fault) => write!(f, ", {fault:?}"),
             Self::PauseChild(child, time) => write!(f, ", {}, for {time:?}", Whose::One(*child)),
@@ -218,7 +232,7 @@ pub(crate) fn for_control(topology: Topology) -> Vec<(Duration, Fault)> {
     let lose_writes = (second, Fault::Of(ServerFault::LoseWrites(second)));
     match topology {
         Topology::Single => vec![(second, Fault::PauseServer(second / 2)), (second, Fault::CloseConnections)],
-        Topology::Sentinel => vec![lose_writes],
+        Topology::Sentinel | Topology::Resharding => vec![lose_writes],
         // A shard has to be served while its old primary is a black hole, too.
         Topology::Cluster => vec![lose_writes, (second, Fault::Of(ServerFault::SilencePrimary(second)))],
         Topology::Quorum => vec![(second, Fault::Split(second))],

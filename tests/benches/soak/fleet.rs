@@ -62,6 +62,10 @@ pub(crate) async fn run(
     let mut fleet = Fleet::start(lock, options).await;
     let length = if lock == Lock::Product { options.length() } else { Duration::MAX };
     for (number, (pause, fault)) in (1..).zip(faults) {
+        if matches!(fault, Fault::Of(_)) {
+            // Before the pause, so that locks are held again when it comes.
+            fleet.servers.in_order().await;
+        }
         fleet.watch_until(length.min(fleet.began.elapsed() + pause)).await;
         if fleet.began.elapsed() >= length {
             break;
@@ -248,8 +252,11 @@ impl Fleet {
                 self.servers.single().config_set("maxmemory", "0").await;
             }
             Fault::SetClockBack(time) => self.servers.single().set_clock(|behind| behind + time),
-            Fault::CloseConnections => drop(self.servers.single().kill_connections().await),
-            Fault::ForgetScripts => self.servers.single().script_flush().await,
+            Fault::SetClockForward(time) => {
+                self.servers.single().set_clock(|behind| behind.saturating_sub(time))
+            }
+            Fault::CloseConnections => self.servers.close_connections().await,
+            Fault::ForgetScripts => self.servers.forget_scripts().await,
             Fault::PauseChild(child, time) => {
                 self.children[child].process.pause();
                 sleep(time).await;

@@ -5,7 +5,7 @@
 //! cargo bench -p tests --bench soak -- --seconds 60
 //! ```
 //!
-//! `--topology sentinel`, `cluster` and `quorum` do it on several servers, with the faults that those have, and with a
+//! `--topology sentinel`, `cluster`, `resharding` and `quorum` do it on several servers, with the faults that those have, and with a
 //! control that makes the mistake that matters there. For half an hour: `--seconds 1800`. A single server keeps what it
 //! acknowledged over kill -9 (`appendfsync always`).
 //!
@@ -116,7 +116,7 @@ async fn main() -> ExitCode {
     let Some(options) = Options::parse(&args) else {
         let Scale { tasks, keys } = Scale::PRODUCT;
         eprintln!(
-            "options: --topology single|sentinel|cluster|quorum, --seconds N (60), --seed N (any), --tasks N (of each \
+            "options: --topology single|sentinel|cluster|resharding|quorum, --seconds N (60), --seed N (any), --tasks N (of each \
              process, {tasks}), --keys N ({keys}), --verbose, --write; or --check FILE"
         );
         return ExitCode::from(2);

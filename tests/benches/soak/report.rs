@@ -9,7 +9,6 @@ use tests::page::Page;
 use crate::child::Lock;
 use crate::fleet::Outcome;
 use crate::tally::Counts;
-use crate::topology::Topology;
 use crate::{CHILDREN, Scale};
 
 /// So many violations are described.
@@ -36,8 +35,7 @@ pub(crate) fn print(outcome: &Outcome, page: &mut Page) -> usize {
         [grants, 0] => line("grants", &grants.to_string()),
         [grants, requests] => line("grants", &format!("{grants}, for {requests} requests")),
     }
-    // Processes take no turns on a quorum, or where grants need replicas.
-    if *lock == Lock::Product && outcome.topology == Topology::Single {
+    if *lock == Lock::Product && outcome.topology.takes_turns() {
         let [turns, handed_over] = ["turns", "turns handed over"].map(|name| counts.get(name));
         line(
             "turns",

@@ -42,6 +42,8 @@ pub(crate) enum ServerFault {
     PauseReplicas(Duration),
     /// So many slots move to another node, with their keys.
     MoveSlots(u16),
+    /// The same of the slot of this lock, at which processes take turns.
+    MoveQueue(u64),
     /// So many of the servers are stopped for this long.
     PauseSome(usize, Duration),
     /// One server is killed (kill -9), and comes back empty when no lease can be left.
@@ -57,9 +59,14 @@ struct Group<'a> {
 impl Servers {
     pub(crate) async fn start(topology: Topology) -> Self {
         match topology {
-            Topology::Single => Self::Single(RedisServer::start_aof_with_clock().await),
+            Topology::Single => {
+                let server = RedisServer::start_aof_with_clock().await;
+                // Its clock can only be behind, and is to be set forward too.
+                server.set_clock(|_| Duration::from_secs(1));
+                Self::Single(server)
+            }
             Topology::Sentinel => Self::Sentinel(SentinelSet::start().await),
-            Topology::Cluster => Self::Cluster(ClusterSet::start().await),
+            Topology::Cluster | Topology::Resharding => Self::Cluster(ClusterSet::start().await),
             Topology::Quorum => Self::Quorum(QuorumSet::start(5).await),
         }
     }
@@ -102,6 +109,18 @@ impl Servers {
             }
         }
         keepers
+    }
+
+    pub(crate) async fn close_connections(&self) {
+        for server in self.keepers().await {
+            server.kill_connections().await;
+        }
+    }
+
+    pub(crate) async fn forget_scripts(&self) {
+        for server in self.keepers().await {
+            server.script_flush().await;
+        }
     }
 
     pub(crate) async fn keys_without_expiry(&self) -> Vec<String> {
@@ -180,7 +199,8 @@ return found";
     /// That one follows some time later: see [`in_order`](Self::in_order).
     pub(crate) async fn inflict(&self, fault: ServerFault, needs_replicas: bool) {
         match fault {
-            ServerFault::MoveSlots(count) => return self.move_slots(count).await,
+            ServerFault::MoveSlots(count) => return self.move_slots(KEY, count).await,
+            ServerFault::MoveQueue(key) => return self.move_slots(&format!("lock:queue:{key}"), 0).await,
             ServerFault::PauseSome(count, time) => return pause(0..count, self.behind_proxies(), time).await,
             ServerFault::RestartOne(server) => return self.restart_one(server).await,
             _ => {}
@@ -225,9 +245,10 @@ return found";
         }
     }
 
-    async fn move_slots(&self, count: u16) {
+    /// Moves the slot of a key, and so many before it.
+    async fn move_slots(&self, key: &str, count: u16) {
         let Self::Cluster(set) = self else { panic!("only a Cluster has slots") };
-        let last = slot_of(KEY);
+        let last = slot_of(key);
         let from = set.owner_of_slot(last).await;
         let others = self.keepers().await;
         let to = others.into_iter().find(|node| node.port() != from.port()).expect("another primary");

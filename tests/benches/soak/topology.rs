@@ -11,6 +11,8 @@ pub(crate) enum Topology {
     Single,
     Sentinel,
     Cluster,
+    /// A Cluster that is being rebuilt, and loses nothing. Its grants need no replica, so processes hand locks over.
+    Resharding,
     Quorum,
 }
 
@@ -20,7 +22,8 @@ const SHORT: [Duration; 3] = [Duration::from_millis(300), Duration::from_millis(
 const LONG: Duration = Duration::from_secs(8);
 
 impl Topology {
-    pub(crate) const ALL: [Self; 4] = [Self::Single, Self::Sentinel, Self::Cluster, Self::Quorum];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Single, Self::Sentinel, Self::Cluster, Self::Resharding, Self::Quorum];
 
     pub(crate) fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|topology| topology.name() == word)
@@ -31,6 +34,7 @@ impl Topology {
             Self::Single => "single",
             Self::Sentinel => "sentinel",
             Self::Cluster => "cluster",
+            Self::Resharding => "resharding",
             Self::Quorum => "quorum",
         }
     }
@@ -39,7 +43,7 @@ impl Topology {
     /// holder in, as is documented.
     pub(crate) fn replicas(self) -> u32 {
         match self {
-            Self::Single | Self::Quorum => 0,
+            Self::Single | Self::Resharding | Self::Quorum => 0,
             Self::Sentinel => 2,
             Self::Cluster => 1,
         }
@@ -49,7 +53,7 @@ impl Topology {
     pub(crate) fn mistake(self) -> &'static str {
         match self {
             Self::Single => "SET NX PX, released by a plain DEL",
-            Self::Sentinel | Self::Cluster => "grants that no replica has acknowledged",
+            Self::Sentinel | Self::Cluster | Self::Resharding => "grants that no replica has acknowledged",
             Self::Quorum => "processes that do not name the same servers",
         }
     }
@@ -67,7 +71,12 @@ impl Topology {
 
     /// Whether one acquisition can have several keys of any names.
     pub(crate) fn takes_several(self) -> bool {
-        self != Self::Cluster
+        !matches!(self, Self::Cluster | Self::Resharding)
+    }
+
+    /// Whether processes hand locks to each other: not on a quorum, nor where grants need replicas.
+    pub(crate) fn takes_turns(self) -> bool {
+        matches!(self, Self::Single | Self::Resharding)
     }
 
     pub(crate) fn takes_permits_and_fences(self) -> bool {
