@@ -18,7 +18,6 @@ mod error;
 mod holder;
 mod key;
 mod options;
-mod random;
 mod token;
 mod topology;
 

@@ -10,7 +10,6 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::holder::{uuid, with_permits};
 use crate::key::visible;
 use crate::options::Mode;
-use crate::random;
 
 /// An owner and a tag are cut after this many characters, so that the value of a key stays small.
 const MAX_CHARS: usize = 128;
@@ -103,13 +102,15 @@ impl Token {
     }
 }
 
+/// Asked for each token: what is kept for later, a cloned process (a fork, a machine restored from a snapshot)
+/// would have too.
 fn random(mark: Option<u32>) -> Result<Uuid, StoreError> {
-    let now = SystemTime::now();
-    let bytes = random::bytes(now);
+    let mut bytes = [0; 16];
+    let filled = getrandom::fill(&mut bytes);
     #[cfg(test)]
-    let bytes = tests::SOURCE.get().and(bytes);
-    match bytes {
-        Ok(bytes) => Ok(uuid(bytes, mark, now)),
+    let filled = filled.and(tests::SOURCE.get());
+    match filled {
+        Ok(()) => Ok(uuid(bytes, mark, SystemTime::now())),
         Err(error) => {
             Err(StoreError::new(StoreErrorKind::NoRandomness, format!("no token could be made: {error}")))
         }
