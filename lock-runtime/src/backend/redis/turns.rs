@@ -295,7 +295,7 @@ impl Turn<'_> {
         changed: Option<BoxFuture<'static, ()>>,
     ) -> Result<Option<Attempt>, StoreError> {
         let Some(Asking { claim, ticket, asked, .. }) = self.asks else { return Ok(None) };
-        match Turned::parse(answer, self.gives_up.is_some())? {
+        match Turned::parse(answer)? {
             Turned::Lost => {
                 ticket.close();
                 Ok(None)
@@ -351,7 +351,7 @@ enum Turned {
 }
 
 impl Turned {
-    fn parse(value: &Value, has_given_up: bool) -> Result<Self, StoreError> {
+    fn parse(value: &Value) -> Result<Self, StoreError> {
         let parts = match value {
             Value::Int(0) => return Ok(Self::Lost),
             Value::Array(parts) => &parts[..],
@@ -370,10 +370,9 @@ impl Turned {
                 Value::Int(informed),
                 holder @ ..,
             ] => {
-                let holder_knows = match (informed, before) {
-                    (0, _) => HolderKnows::No,
-                    (_, 0) if !has_given_up => HolderKnows::Soon,
-                    // From one that came earlier, or because it was handed the lock.
+                let holder_knows = match informed {
+                    0 => HolderKnows::No,
+                    2 => HolderKnows::Soon,
                     _ => HolderKnows::Yes,
                 };
                 let rank = u32::try_from(*before).ok();
@@ -559,9 +558,8 @@ mod tests {
     /// Promise 10: a holder may release before it hears that others wait. The lock is free then, and not on purpose.
     #[tokio::test(start_paused = true)]
     async fn one_that_has_just_informed_the_holder_looks_soon_after_a_change() {
-        for (gives_up, before, after) in [(None, 0, 1), (Some(claim("before")), 0, 10), (None, 1, 25)] {
-            let held = [1, 500, 1_000, before, 1];
-            let ticket = answer(&Turns::new().unwrap(), gives_up.as_ref(), &held, Some("other"));
+        for (informed, after) in [(2, 1), (1, 10)] {
+            let ticket = answer(&Turns::new().unwrap(), None, &[1, 500, 1_000, 0, informed], Some("other"));
             let (news, changed) = (News::default(), Instant::now());
             news.notify();
             ticket.worth_asking(&news).await;
@@ -573,7 +571,7 @@ mod tests {
     #[test]
     fn when_a_key_expires_waiters_look_in_the_order_of_the_queue() {
         for (before, after) in [(0, 500), (1, 502), (1_000, 600)] {
-            let held = Turned::parse(&Value::Array([1, 500, 1_000, before, 1].map(Value::Int).into()), false);
+            let held = Turned::parse(&Value::Array([1, 500, 1_000, before, 1].map(Value::Int).into()));
             let Ok(Turned::Held { expires_in, .. }) = held else { panic!("{before}") };
             assert_eq!(expires_in, Some(MS * after));
         }

@@ -13,8 +13,8 @@
 -- Returns, if nothing was asked for or the lock was not there to be given up: 1 if it was, 2 if it was only waited for,
 -- else 0. Otherwise, if granted:
 -- {0, how many processes wait, since when the lock has not been free, server time in ms}; if held: {1, its PTTL, server time
--- in ms, how many processes wait before this one (-1: it does not wait), 0 if no process heard that others wait}, and of a
--- string its length and its beginning (holder.rs says how much of it), or of what is no lock its type.
+-- in ms, how many processes wait before this one (-1: it does not wait), whether the holder knows that others wait (0: no,
+-- 1: yes, 2: soon)}, and of a string its length and its beginning (holder.rs says how much of it), or of what is no lock its type.
 local lock, queue = KEYS[1], KEYS[2]
 local given_up, token, ttl, process = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 -- A grant to another process is short: it may be stopped. It extends the lease once it is there.
@@ -118,9 +118,8 @@ elseif not holder and (own or #entries == 0 or given_up ~= '' or ARGV[6] == '0')
     local channel, lease, next = string.match(entry, '^(%S+) (%d+) (.*)$')
     if next then
       redis.call('SET', lock, next, 'PXAT', now + math.min(tonumber(lease), SHORT))
-      local heard_by = inform(channel, now .. ' ' .. since .. ' ' .. next)
-      if heard_by > 0 then
-        holder, heard = next, heard_by
+      if inform(channel, now .. ' ' .. since .. ' ' .. next) > 0 then
+        holder, heard = next, 1
         break
       end
     end
@@ -165,7 +164,10 @@ else
   -- The first has the holder know that others wait. A token of this crate begins with the channel of its process.
   if before <= 0 and heard == 0 and type(holder) == 'string' and #holder < LONGEST then
     for mark in string.gmatch(holder, '(%x%x%x%x%x%x%x%x)%-%x%x%x%x%-8%x%x%x%-') do
-      heard = heard + publish('PUBLISH', 'queue:' .. mark, holder)
+      if publish('PUBLISH', 'queue:' .. mark, holder) > 0 then
+        -- With 2 it looks right after a change. Not in a cluster: there a grant comes on another connection, and may be later.
+        heard = ARGV[10] == '' and 2 or 1
+      end
     end
   end
 end
