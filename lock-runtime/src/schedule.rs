@@ -7,11 +7,9 @@
 //! A lease that ends before a third of its ttl is over costs an insertion and a removal, and no command.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
@@ -19,7 +17,12 @@ use crate::backend::ticket::SHORT;
 use crate::clock::Moment;
 use crate::lease_state::LeaseState;
 use crate::options::RenewPolicy;
-use crate::util::{lock, millis_floor};
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Mutex, MutexGuard, Notify, lock};
+use crate::util::millis_floor;
+
+#[cfg(all(test, shuttle))]
+mod schedules;
 
 /// A renewal may come so much too early, and the end of `max_hold` too.
 pub(crate) const EARLY: Duration = Duration::from_millis(5);

@@ -1,4 +1,4 @@
-//! What threads share in the queue of a process and in the list of what is outstanding.
+//! What threads share in the queue of a process, in the list of what is outstanding and in the schedule of renewals.
 //!
 //! Tests that are built with `--cfg shuttle` have types here whose every use lets another thread go on, chosen at random.
 

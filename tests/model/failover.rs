@@ -10,7 +10,7 @@
 
 use stateright::{Model, Property};
 
-use crate::{Ticks, breaks, holds, is_long};
+use crate::{Callers, Ticks, breaks, holds, is_long};
 
 const TTL: Ticks = 3;
 
@@ -229,7 +229,7 @@ impl<const N: usize> Model for Failover<N> {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
+        let always = vec![
             Property::always("exclusion", |_, state: &State<N>| {
                 let inside = |caller: &&Caller| caller.stage == Stage::Held && caller.believed > 0;
                 state.callers.iter().filter(inside).count() <= 1
@@ -241,7 +241,14 @@ impl<const N: usize> Model for Failover<N> {
                     stage != Stage::Idle || is_released_there
                 })
             }),
-        ]
+        ];
+        Self::and_each_holds(N, always)
+    }
+}
+
+impl<const N: usize> Callers for Failover<N> {
+    fn is_holder(state: &State<N>, caller: usize) -> bool {
+        state.callers[caller].stage == Stage::Held && state.callers[caller].believed > 0
     }
 }
 

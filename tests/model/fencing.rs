@@ -106,7 +106,12 @@ impl Model for Fencing {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("fences in order", |_, state: &State| !state.is_out_of_order)]
+        vec![
+            Property::always("fences in order", |_, state: &State| !state.is_out_of_order),
+            Property::sometimes("a grant follows another", |_, state: &State| {
+                state.is_held && (1..state.latest).contains(&state.saved)
+            }),
+        ]
     }
 }
 

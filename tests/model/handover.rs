@@ -11,13 +11,15 @@
 
 use stateright::{Model, Property};
 
-use crate::{Ticks, breaks, holds, is_long};
+use crate::{Callers, Ticks, breaks, holds, is_long};
 
 /// How long a grant lasts: the ttl, and the short time of one that is handed over, are the same here.
 const TTL: Ticks = 3;
 const DRIFT: Ticks = 1;
 /// What is older than this is too late in any case.
 const OLD: i8 = 5;
+/// A waiter holds within so many fair rounds for each process. A turn that is heard of too late takes five.
+const ROUNDS: usize = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
@@ -30,6 +32,10 @@ enum Variant {
     LeavesItsPlace,
     /// A free lock goes to the first that asks.
     OutOfTurn,
+    /// Nobody is granted the lock, so nobody is overtaken.
+    NeverGrants,
+    /// Only a release serves the queue: nobody does after a key has expired.
+    WaitsForRelease,
 }
 
 struct HandOver<const N: usize>(Variant);
@@ -110,9 +116,14 @@ impl<const N: usize> HandOver<N> {
     fn carry_out(&self, state: &mut State<N>, at: usize) {
         let is_mine = state.key.is_some_and(|(of, _)| of == at);
         let waits = state.queue.contains(&at);
+        let hands_on = match self.0 {
+            Variant::NeverGrants => false,
+            Variant::WaitsForRelease => state.queue.is_empty(),
+            _ => waits || state.queue.is_empty(),
+        };
         if state.key.is_none() && self.0 == Variant::OutOfTurn {
             Self::grant(state, at);
-        } else if state.key.is_none() && (waits || state.queue.is_empty()) {
+        } else if state.key.is_none() && hands_on {
             if !waits {
                 state.queue.push(at);
             }
@@ -155,6 +166,32 @@ impl<const N: usize> HandOver<N> {
             state.queue.retain(|waiting| *waiting != at);
         }
         state.callers[at] = Caller::default();
+    }
+
+    /// Whether this caller comes to hold the lock if, from here on, all take one step in each round. No time passes.
+    fn is_served(&self, state: &State<N>, waiter: usize) -> bool {
+        let (mut state, mut possible) = (state.clone(), Vec::new());
+        (0..ROUNDS * N).flat_map(|_| 0..N).any(|at| {
+            possible.clear();
+            self.actions(&state, &mut possible);
+            let step = Self::fair_step(&state, at).filter(|step| possible.contains(step));
+            if let Some(next) = step.and_then(|step| self.next_state(&state, step)) {
+                state = next;
+            }
+            is_believed(state.callers[waiter])
+        })
+    }
+
+    /// Messages arrive. A holder releases, and asks again at once. A waiter stays, and looks only when the lock is free.
+    fn fair_step(state: &State<N>, at: usize) -> Option<Step> {
+        match state.callers[at].stage {
+            Stage::Waiting if state.key.is_some() => None,
+            Stage::Idle | Stage::Waiting => Some(Step::Asks(at)),
+            Stage::Asking => Some(Step::CarriesOut(at)),
+            Stage::Granted | Stage::Called => Some(Step::Hears(at)),
+            Stage::Held => Some(Step::Leaves(at)),
+            Stage::Leaving => Some(Step::GivesUp(at)),
+        }
     }
 }
 
@@ -222,7 +259,7 @@ impl<const N: usize> Model for HandOver<N> {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
+        let always = vec![
             Property::always("exclusion", |_, state: &State<N>| {
                 state.callers.iter().filter(|caller| is_believed(**caller)).count() <= 1
             }),
@@ -234,10 +271,23 @@ impl<const N: usize> Model for HandOver<N> {
                 state.key.is_none_or(|(of, _)| state.callers[of].stage != Stage::Idle)
             }),
             // Each of the others goes before it once at most.
-            Property::always("a waiter gets its turn", |_, state: &State<N>| {
+            Property::always("bounded overtaking", |_, state: &State<N>| {
                 state.callers.iter().all(|caller| usize::from(caller.overtaken) < N)
             }),
-        ]
+            Property::always("progress", |model: &Self, state: &State<N>| {
+                let waits = |at: &usize| {
+                    !matches!(state.callers[*at].stage, Stage::Idle | Stage::Held | Stage::Leaving)
+                };
+                (0..N).filter(waits).all(|at| model.is_served(state, at))
+            }),
+        ];
+        Self::and_each_holds(N, always)
+    }
+}
+
+impl<const N: usize> Callers for HandOver<N> {
+    fn is_holder(state: &State<N>, caller: usize) -> bool {
+        is_believed(state.callers[caller])
     }
 }
 
@@ -262,7 +312,9 @@ fn each_broken_variant_is_found() {
         (Variant::CountsFromMessage, "no grant lost"),
         (Variant::CountsFromAnyRequest, "exclusion"),
         (Variant::LeavesItsPlace, "no orphan"),
-        (Variant::OutOfTurn, "a waiter gets its turn"),
+        (Variant::OutOfTurn, "bounded overtaking"),
+        (Variant::NeverGrants, "progress"),
+        (Variant::WaitsForRelease, "progress"),
     ] {
         breaks(&format!("{variant:?}"), HandOver::<2>(variant), property);
     }

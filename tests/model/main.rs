@@ -14,7 +14,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::thread::available_parallelism;
 
-use stateright::{Checker, CheckerBuilder, HasDiscoveries, Model};
+use stateright::{Checker, CheckerBuilder, Expectation, HasDiscoveries, Model, Property};
 
 /// Time in models. The ttl is a few ticks, and clocks drift apart by one during a ttl.
 type Ticks = u8;
@@ -24,7 +24,26 @@ fn is_long() -> bool {
     std::env::var("MODEL").is_ok_and(|bounds| bounds == "long")
 }
 
-/// Searches all states: each property holds in all of them.
+/// A model whose callers are told apart.
+trait Callers: Model {
+    /// Whether this one holds the lock, and believes in it.
+    fn is_holder(state: &Self::State, caller: usize) -> bool;
+
+    /// Adds that each caller holds in some state: a model that grants nothing breaks no rule.
+    fn and_each_holds(callers: usize, mut properties: Vec<Property<Self>>) -> Vec<Property<Self>> {
+        let each = [
+            Property::sometimes("caller 0 holds", |_, state| Self::is_holder(state, 0)),
+            Property::sometimes("caller 1 holds", |_, state| Self::is_holder(state, 1)),
+            Property::sometimes("caller 2 holds", |_, state| Self::is_holder(state, 2)),
+            Property::sometimes("caller 3 holds", |_, state| Self::is_holder(state, 3)),
+        ];
+        assert!(callers <= each.len());
+        properties.extend(each.into_iter().take(callers));
+        properties
+    }
+}
+
+/// Searches all states: what is always so holds in all of them, and what is sometimes so in one at least.
 fn holds<M>(what: &str, model: M)
 where
     M: Model + Send + Sync + 'static,
@@ -33,10 +52,19 @@ where
 {
     let checked = search(model).spawn_bfs().join();
     println!("{what}: {} states, up to {} steps", checked.unique_state_count(), checked.max_depth());
-    for property in checked.model().properties() {
+    let (sometimes, always): (Vec<_>, Vec<_>) = checked
+        .model()
+        .properties()
+        .into_iter()
+        .partition(|property| property.expectation == Expectation::Sometimes);
+    for property in always {
         if let Some(path) = checked.discovery(property.name) {
             panic!("{what}: '{}' is broken by\n{}", property.name, steps(&path.into_actions()));
         }
+    }
+    assert!(!sometimes.is_empty(), "{what}: nothing says that the lock is ever granted");
+    for Property { name, .. } in sometimes {
+        assert!(checked.discovery(name).is_some(), "{what}: no state in which '{name}'");
     }
 }
 
@@ -46,7 +74,7 @@ where
     M::State: Hash + Send + Sync,
 {
     let threads = available_parallelism().map_or(1, usize::from);
-    model.checker().threads(threads).finish_when(HasDiscoveries::Any)
+    model.checker().threads(threads).finish_when(HasDiscoveries::AnyFailures)
 }
 
 /// Searches a broken variant until it finds how the property is broken.

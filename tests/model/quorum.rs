@@ -260,6 +260,10 @@ impl Model for Quorum {
                 let has_holder = |(of, _): (usize, Ticks)| state.callers[of].stage != Stage::Idle;
                 state.keys.iter().flatten().copied().all(has_holder)
             }),
+            // A state stands for both orders of the callers, so this says it of each.
+            Property::sometimes("a caller holds", |_, state: &State| {
+                state.callers.iter().any(|caller| caller.stage == Stage::Held && caller.believed > 0)
+            }),
         ]
     }
 }

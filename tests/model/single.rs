@@ -15,7 +15,7 @@
 
 use stateright::{Model, Property};
 
-use crate::{Ticks, breaks, holds, is_long};
+use crate::{Callers, Ticks, breaks, holds, is_long};
 
 const TTL: Ticks = 2;
 const DRIFT: Ticks = 1;
@@ -449,7 +449,7 @@ impl<const N: usize> Model for Single<N> {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
+        let always = vec![
             Property::always("exclusion", |_, state: &State<N>| {
                 let inside = state.callers.iter().filter(|caller| is_believed(caller));
                 inside.count() <= 1
@@ -466,7 +466,14 @@ impl<const N: usize> Model for Single<N> {
             Property::always("not refused by its own token", |_, state: &State<N>| {
                 state.callers.iter().all(|caller| !caller.refused_itself)
             }),
-        ]
+        ];
+        Self::and_each_holds(N, always)
+    }
+}
+
+impl<const N: usize> Callers for Single<N> {
+    fn is_holder(state: &State<N>, caller: usize) -> bool {
+        is_believed(&state.callers[caller])
     }
 }
 

@@ -1,5 +1,6 @@
 //! Promise 3: annotated functions that are dropped at every point. In memory and small, so that Miri can run them.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -71,7 +72,7 @@ async fn leaves_no_lock<T>(call: impl AsyncFn(&LockManager) -> T) -> T {
         let output = locks.scope(drop_at(point, call(&locks))).await;
         // Long before a key would end by itself.
         let next = locks.lock("a", TTL).wait(STEP * 10).acquire().await;
-        drop(next.unwrap_or_else(|error| panic!("at point {point}: {error}")));
+        drop(next.unwrap_or_else(|error| panic!("a lock is left at point {point}: {error}")));
         assert_eq!(locks.shutdown(STEP * 10).await, Ok(()), "at point {point}");
         if let Some(output) = output {
             assert!(point > 4, "it waits for its lock and in its body");
@@ -120,4 +121,17 @@ async fn a_call_that_releases_in_the_background_leaves_no_lock() {
 #[tokio::test(start_paused = true)]
 async fn joined_calls_leave_no_lock() {
     leaves_no_lock(async |_| joined().await).await.unwrap();
+}
+
+/// No promise: the control. The guard is kept outside the call, which releases it only if it gets to its end.
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "a lock is left at point")]
+async fn a_guard_that_outlives_its_call_is_noticed() {
+    let kept = Cell::new(None);
+    leaves_no_lock(async |locks: &LockManager| {
+        kept.set(Some(locks.lock("a", TTL).acquire().await.unwrap()));
+        sleep(STEP).await;
+        drop(kept.take());
+    })
+    .await;
 }
