@@ -20,7 +20,7 @@ enum Variant {
 }
 
 /// A lease, and the news of its renewal.
-type Holder = (Arc<LeaseState>, Notify);
+type Renewable = (Arc<LeaseState>, Notify);
 
 /// Without it, few schedules have several steps of others in one gap.
 async fn pause(most: usize) {
@@ -30,7 +30,7 @@ async fn pause(most: usize) {
 }
 
 /// The loop of `renewal::run`, without its timer. By its clock, each new lease is due.
-async fn work(schedule: Arc<Schedule>, maker: u64, holders: Arc<[Holder]>, variant: Variant) {
+async fn work(schedule: Arc<Schedule>, maker: u64, holders: Arc<[Renewable]>, variant: Variant) {
     let now = Moment::from(Instant::now() + holders[0].0.ttl());
     let mut under_way = Vec::new();
     loop {
@@ -54,7 +54,7 @@ async fn work(schedule: Arc<Schedule>, maker: u64, holders: Arc<[Holder]>, varia
     }
 }
 
-async fn renew(mut batch: Batch, holders: Arc<[Holder]>) {
+async fn renew(mut batch: Batch, holders: Arc<[Renewable]>) {
     yield_now().await;
     while let Some((id, scheduled)) = batch.leases.pop() {
         let (_, renewed) = holders.iter().find(|(lease, _)| Arc::ptr_eq(lease, &scheduled.lease)).unwrap();
@@ -64,7 +64,7 @@ async fn renew(mut batch: Batch, holders: Arc<[Holder]>) {
 }
 
 /// Most stay until they are renewed. The others end at any time.
-async fn hold(schedule: Arc<Schedule>, holders: Arc<[Holder]>, at: usize) {
+async fn hold(schedule: Arc<Schedule>, holders: Arc<[Renewable]>, at: usize) {
     let (lease, renewed) = &holders[at];
     pause(40).await;
     let id = schedule.begin(lease, RenewPolicy::default(), thread_rng().gen_range(0..2));
@@ -77,7 +77,7 @@ async fn hold(schedule: Arc<Schedule>, holders: Arc<[Holder]>, at: usize) {
 /// Three leases on two servers, and up to three tasks that renew, of which each relieves the one before.
 fn renewals(variant: Variant) {
     let schedule = Arc::<Schedule>::default();
-    let holders: Arc<[Holder]> = (0..3).map(|_| (lease(&"k".into()), Notify::new())).collect();
+    let holders: Arc<[Renewable]> = (0..3).map(|_| (lease(&"k".into()), Notify::new())).collect();
     let calls = [0, 1, 2].map(|at| spawn(hold(Arc::clone(&schedule), Arc::clone(&holders), at)));
     let workers: Vec<_> = (0..thread_rng().gen_range(1..=3))
         .map(|_| {
