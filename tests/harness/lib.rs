@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 pub use tempfile::TempDir;
 
 pub mod calls;
+pub mod clients;
 pub mod clock;
 pub mod cluster;
 pub mod events;

@@ -351,15 +351,18 @@ impl RedisServer {
         self.call::<()>(&["CONFIG", "SET", name, value]).await;
     }
 
-    /// How many ordinary connections the server has, monitors too, the one that asks left out.
-    pub async fn connections(&self) -> usize {
-        let list: String = self.call(&["CLIENT", "LIST", "TYPE", "NORMAL"]).await;
-        list.lines().count() - 1
-    }
-
-    /// `CLIENT KILL` of every ordinary connection, monitors too; how many there were.
-    pub async fn kill_connections(&self) -> usize {
-        self.call(&["CLIENT", "KILL", "TYPE", "NORMAL", "SKIPME", "YES"]).await
+    /// Lets an account send `CLIENT SETINFO`, which came with Redis 7.2.
+    ///
+    /// # Panics
+    ///
+    /// If an older server knows the command, or a newer one does not.
+    pub async fn allow_setinfo(&self, user: &str) {
+        let known = self.try_call::<()>(&["CLIENT", "SETINFO", "LIB-NAME", "harness"]).await;
+        assert_eq!(known.is_err(), is_before(7, 2), "{}: {known:?}", version());
+        // 6.2 logs the attempt as denied, and grants any name. 7.0 does neither.
+        if known.is_ok() || is_old() {
+            self.call::<()>(&["ACL", "SETUSER", user, "+client|setinfo"]).await;
+        }
     }
 
     pub(crate) fn login(&self) -> Option<Login> {
@@ -467,11 +470,15 @@ impl Inner {
 pub(crate) fn exchange(port: u16, login: Option<&Login>, args: &[String]) -> RedisResult<Value> {
     let mut stream = open(port, login)?;
     let value = ask(&mut stream, args)?;
-    // Until the server has closed too, so that it does not count this connection when it is asked next. It may have
-    // been killed meanwhile, and then errors are no news.
+    close(stream);
+    Ok(value)
+}
+
+/// Waits until the server has closed too, so that it does not count this connection when it is asked next.
+pub(crate) fn close(mut stream: TcpStream) {
+    // It may have been killed meanwhile, and then errors are no news.
     stream.shutdown(Shutdown::Write).ok();
     stream.read_to_end(&mut Vec::new()).ok();
-    Ok(value)
 }
 
 /// A bare connection that is logged in.
@@ -486,7 +493,7 @@ pub(crate) fn open(port: u16, login: Option<&Login>) -> RedisResult<TcpStream> {
     Ok(stream)
 }
 
-fn ask(stream: &mut TcpStream, args: &[String]) -> RedisResult<Value> {
+pub(crate) fn ask(stream: &mut TcpStream, args: &[String]) -> RedisResult<Value> {
     let mut command = redis::Cmd::new();
     command.arg(args);
     stream.write_all(&command.get_packed_command())?;
@@ -523,9 +530,12 @@ pub fn version() -> &'static str {
 /// Whether the server is older than Redis 7.0, which made `DEBUG` an opt-in and the port of a Cluster's bus an option;
 /// servers before it refuse both.
 pub(crate) fn is_old() -> bool {
-    let major =
-        version().split_once(' ').and_then(|(_, version)| version.split('.').next()?.parse::<u32>().ok());
-    major.is_some_and(|major| major < 7)
+    is_before(7, 0)
+}
+
+fn is_before(major: u32, minor: u32) -> bool {
+    let mut numbers = version().split([' ', '.']).filter_map(|number| number.parse::<u32>().ok());
+    numbers.next().zip(numbers.next()).is_some_and(|version| version < (major, minor))
 }
 
 fn cannot_start(error: &std::io::Error) -> ! {

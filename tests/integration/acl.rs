@@ -310,9 +310,11 @@ async fn with_what_is_optional_nothing_is_denied() {
     let account = Account::documented();
     let server = account.server().await;
     for name in &account.optional {
-        let more = server.try_call::<()>(&["ACL", "SETUSER", account.user, &format!("+{name}")]).await;
-        // Redis 7.2 brought this one, and 7.0 knows all its subcommands by name.
-        assert!(more.is_ok() || *name == "client|setinfo", "{name}: {more:?}");
+        if *name == "client|setinfo" {
+            server.allow_setinfo(account.user).await;
+        } else {
+            server.call::<()>(&["ACL", "SETUSER", account.user, &format!("+{name}")]).await;
+        }
     }
     server.call::<()>(&account.extra).await;
     server.call::<()>(&account.turns).await;

@@ -162,6 +162,21 @@ mod server {
         call(&mut connection, &["PING"]).await.expect_err("its connection is closed");
     }
 
+    /// No promise: it listens on channels, so the server does not call it `NORMAL`.
+    #[tokio::test]
+    async fn the_connection_of_a_manager_is_counted_and_killed() {
+        let server = RedisServer::start().await;
+        let proxy = Proxy::start(server.port());
+        let _locks = tests::stores::patient().connect(&proxy.url()).await.unwrap();
+        proxy.refuse_new_connections();
+        let clients = server.clients().await;
+        assert!(clients.iter().any(|client| client.field("flags").contains('P')), "{clients:?}");
+        assert_eq!((server.connections().await, proxy.open()), (1, 1));
+        assert_eq!(server.kill_connections().await, 1);
+        eventually("its connection ends", SOON, async || proxy.open() == 0).await;
+        assert_eq!(server.connections().await, 0);
+    }
+
     #[tokio::test]
     async fn nothing_is_left_behind_even_on_panic() {
         let task = tokio::spawn(async {

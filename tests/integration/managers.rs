@@ -156,7 +156,7 @@ fn connections_end_with_their_runtimes() {
         });
     }
     main.block_on(eventually("only the main runtime's connections are left", PATIENCE, async || {
-        server.connections().await <= 3
+        (1..=3).contains(&server.connections().await)
     }));
 }
 
@@ -212,13 +212,13 @@ fn outside_a_runtime_waiters_and_holders_are_refused_and_leave_no_key() {
 async fn a_connection_of_the_application_is_used_as_it_is() {
     let server = RedisServer::start().await;
     let locks = patient().build_on(server.connection().await);
-    let before = server.connections().await;
+    assert_eq!(server.connections().await, 1);
     let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
     assert!(locks.lock("order:1", TTL).acquire().await.unwrap_err().is_busy());
     drop(guard);
     locks.shutdown(PATIENCE).await.unwrap();
     assert!(!server.exists("lock:order:1").await);
-    assert_eq!(server.connections().await, before);
+    assert_eq!(server.connections().await, 1);
 }
 
 /// Promise 3, S15.
@@ -427,7 +427,7 @@ fn a_name_is_looked_up_though_the_blocking_pool_is_full() {
         });
     };
     hold_once();
-    others.block_on(server.kill_connections());
+    assert_ne!(others.block_on(server.kill_connections()), 0, "the manager was connected");
     hold_once();
     drop(end);
 }

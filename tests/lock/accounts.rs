@@ -38,13 +38,8 @@ async fn make_account(servers: &[RedisServer], more: &[&str]) {
         for line in &all {
             server.call::<()>(line).await;
         }
-        allow_names(server, "locks").await;
+        server.allow_setinfo("locks").await;
     }
-}
-
-/// From Redis 7.2 on this keeps the log empty, as the page says; before that the name may be unknown.
-async fn allow_names(server: &RedisServer, user: &str) {
-    server.try_call::<()>(&["ACL", "SETUSER", user, "+client|setinfo"]).await.ok();
 }
 
 async fn assert_nothing_denied(servers: &[RedisServer]) {
@@ -114,7 +109,7 @@ async fn behind_sentinels(builder: impl Fn() -> LockManagerBuilder, more: &[&str
     make_account(set.servers(), more).await;
     for sentinel in set.sentinels() {
         sentinel.call::<()>(&line_behind(TOPOLOGIES, "On the Sentinels")).await;
-        allow_names(sentinel, "watch").await;
+        sentinel.allow_setinfo("watch").await;
     }
     let url = format!("{}?sentinel_user=watch&sentinel_password=password", as_user(&set.url()));
     let kept = kept(builder, &url).await;

@@ -147,6 +147,16 @@ mod a_release_left_to_a_runtime {
         // Answered to the second sending only.
         assert_eq!(outcome_of(103, Fault::SwallowReply, async |_, _| {}).await, "unknown");
     }
+
+    /// Promise 3, promise 4: no answer can come. What the first sending may have deleted is not called lost.
+    #[tokio::test]
+    async fn whose_connection_ends_is_sent_again() {
+        if passed_alone().await {
+            return;
+        }
+        assert_eq!(outcome_of(104, Fault::CutRequest, async |_, _| {}).await, "released");
+        assert_eq!(outcome_of(105, Fault::CutReply, async |_, _| {}).await, "unknown");
+    }
 }
 
 /// Promise 8, promise 3. A connection of the application's is its code, and may panic: that is tried again like any

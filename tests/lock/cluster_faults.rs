@@ -25,9 +25,7 @@ async fn through(proxies: &Proxies) -> LockManager {
 
 /// The connections that managers have to a node, by their ids.
 async fn clients(node: &RedisServer) -> BTreeSet<u64> {
-    let list: String = node.call(&["CLIENT", "LIST", "TYPE", "NORMAL"]).await;
-    let id = |line: &str| line.strip_prefix("id=")?.split(' ').next()?.parse().ok();
-    list.lines().filter(|line| !line.contains("cmd=client")).filter_map(id).collect()
+    node.clients().await.iter().map(|client| client.field("id").parse().unwrap()).collect()
 }
 
 async fn works(locks: &LockManager, key: &str) -> bool {
@@ -61,6 +59,7 @@ async fn a_silent_node_is_left_once_its_replica_has_taken_over() {
     .await;
     assert!(works(&locks, &other).await);
     let before = clients(healthy).await;
+    assert!(!before.is_empty(), "the manager is connected");
 
     silent.pause();
     let mut refusals = Vec::new();

@@ -167,8 +167,8 @@ async fn there_are_four_connections_for_what_is_acknowledged() {
     let (primary, _replica) = replicated().await;
     let locks = acknowledged(&primary).await;
     use_all_connections(&locks).await;
-    let clients: String = primary.call(&["CLIENT", "LIST", "TYPE", "NORMAL"]).await;
-    assert_eq!(clients.matches("cmd=wait").count(), 4, "{clients}");
+    let clients = primary.clients().await;
+    assert_eq!(clients.iter().filter(|client| client.field("cmd") == "wait").count(), 4, "{clients:?}");
 }
 
 /// Promise 4: those who stand behind one that no replica has acknowledged get that answer, too, and not that the lock is held.

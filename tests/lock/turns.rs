@@ -3,6 +3,7 @@
 mod cluster;
 mod expiry;
 mod faults;
+mod releasing;
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};

@@ -196,7 +196,7 @@ async fn a_connection_that_was_cut_while_idle_goes_unnoticed() {
     let locks = patient().connect(&server.url()).await.unwrap();
     for _ in 0..3 {
         works(&locks).await;
-        server.kill_connections().await;
+        assert_ne!(server.kill_connections().await, 0, "the manager was connected");
     }
     works(&locks).await;
 }

@@ -1,5 +1,6 @@
 //! Turns in a cluster, where each node passes on what is published at another one.
 
+use tests::clients::Connection;
 use tests::cluster::{ClusterSet, Proxies, slot_of};
 use tests::proxy::Command;
 
@@ -223,4 +224,29 @@ async fn a_process_that_waits_again_listens_already() {
     }
     let sent = both[1].0.all().flat_map(Proxy::commands);
     assert!(sent.filter(|sent| sent.is("SSUBSCRIBE")).count() <= 1);
+}
+
+/// Promise 9, promise 10: only the connection for shard channels ends. The grant comes over the ordinary channel, and a later
+/// waiter listens again. Redis 6.2 has no such connection.
+#[tokio::test]
+async fn a_waiter_is_served_when_its_shard_listener_is_killed() {
+    let cluster = ClusterSet::start_small().await;
+    let both = two(&cluster).await;
+    let node = cluster.owner_of(KEY).await;
+    let (proxy, listeners) = (both[1].0.before(node), usize::from(cluster.has_shard_channels().await));
+    let listens = |client: &Connection| client.field("ssub") == "1";
+    let kill = async {
+        listening(&cluster, 1).await;
+        // No new one is there in time for this grant.
+        proxy.every("SSUBSCRIBE", Fault::HoldRequest);
+        assert_eq!(node.kill_connections_where(listens).await, listeners);
+    };
+    assert!(is_broadcast(&cluster, &both, kill).await);
+    proxy.clear_faults();
+    proxy.release();
+    eventually("it listens again", PATIENCE * 3, async || {
+        is_broadcast(&cluster, &both, async {}).await;
+        node.clients().await.into_iter().filter(listens).count() == listeners
+    })
+    .await;
 }

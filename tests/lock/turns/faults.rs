@@ -21,6 +21,9 @@ async fn served(locks: &LockManager, mut waiter: Taking) -> LockGuard {
     }
 }
 
+/// Those of a holder and of two waiters. One that waits listens with its background, too.
+const CONNECTIONS: usize = 1 + 2 + 2;
+
 /// What happens to the server or to its connections.
 #[derive(Debug, Clone, Copy)]
 enum Trouble {
@@ -44,13 +47,19 @@ impl Trouble {
             Self::ScriptFlush => server.script_flush().await,
             Self::FlushAll => server.flush().await,
             Self::Restart => server.restart().await,
-            Self::Kill => drop(server.kill_connections().await),
+            Self::Kill => assert!(server.kill_connections().await >= CONNECTIONS),
             Self::Delete => drop(server.del(KEY).await),
         }
     }
 
-    fn frees_the_lock(self) -> bool {
-        !matches!(self, Self::ScriptFlush | Self::Kill)
+    /// Whether a release may say this, if it has not reached the server before the trouble.
+    fn allows(self, outcome: ReleaseOutcome) -> bool {
+        match self {
+            Self::ScriptFlush | Self::Kill => outcome == ReleaseOutcome::Released,
+            Self::FlushAll | Self::Delete => outcome == ReleaseOutcome::NotHeld,
+            // The holder cannot know what a sending did whose connection has ended.
+            Self::Restart => matches!(outcome, ReleaseOutcome::NotHeld | ReleaseOutcome::Unknown),
+        }
     }
 }
 
@@ -64,6 +73,10 @@ async fn trouble(step: impl AsyncFn(&Processes<3>, Trouble, LockGuard, Taking) -
         let first = three.waiter(1).await;
         let (next, locks) = (three.waiter(2).await, three.locks[2].clone());
         let next = tokio::spawn(async move { release(served(&locks, next).await).await });
+        eventually("all are connected", PATIENCE, async || {
+            three.server.call::<Vec<String>>(&["PUBSUB", "CHANNELS", "queue:*:*"]).await.len() >= CONNECTIONS
+        })
+        .await;
         three.hears(0).await;
         step(&three, trouble, held, first).await.release().await;
         next.await.unwrap();
@@ -77,7 +90,7 @@ async fn trouble_while_they_wait() {
     trouble(async |three, trouble, held, first| {
         trouble.happen(&three.server).await;
         let outcome = held.release().await;
-        assert!(outcome == ReleaseOutcome::Released || trouble.frees_the_lock(), "{outcome:?}");
+        assert!(trouble.allows(outcome), "{outcome:?}");
         served(&three.locks[1], first).await
     })
     .await;
@@ -115,6 +128,8 @@ async fn trouble_on_the_way_of_a_release() {
     trouble(async |three, trouble, held, first| {
         release(held).await;
         let guard = served(&three.locks[1], first).await;
+        // A short grant could end by itself meanwhile.
+        eventually("it has its ttl", PATIENCE, async || guard.remaining() > TTL / 2).await;
         three.proxies[1].take_commands();
         three.proxies[1].next_where(takes_turn, Fault::HoldRequest);
         let releasing = tokio::spawn(guard.release());
@@ -122,7 +137,7 @@ async fn trouble_on_the_way_of_a_release() {
         trouble.happen(&three.server).await;
         three.proxies[1].release();
         let outcome = releasing.await.unwrap();
-        assert!(outcome == ReleaseOutcome::Released || trouble.frees_the_lock(), "{trouble:?}: {outcome:?}");
+        assert!(trouble.allows(outcome), "{trouble:?}: {outcome:?}");
         // It has no lock any more, and takes it once more.
         served(&three.locks[1], waiting(&three.locks[1])).await
     })
