@@ -7,7 +7,8 @@
 //! back at once. If fewer than a majority have answered, nothing is known of the lock: that is an error and not "held".
 //!
 //! Two processes that ask at the same moment can split the votes. So before a caller leaves, a lost vote with some grants
-//! is repeated, after a random pause of one to one and a half round trips. Where another process was met lately, one
+//! is repeated, after a random pause of one to one and a half round trips. That ends after a response timeout: slow servers
+//! must not keep a caller long past its wait. Where another process was met lately, one
 //! server, the lead, is asked before the others: of those who want the key at the same time it admits one. In one process
 //! only the head of the queue asks.
 //!
@@ -193,6 +194,8 @@ impl Backend for Quorum {
             let voters = &self.voters;
             let ballot = unanswered.several_as(|| Ballot::new(&self.ballots, claim));
             let first = if ask.watch { lead(voters, &ballot) } else { None };
+            let began = Instant::now();
+            let has_time = || began.elapsed() < voters.response_timeout();
             let mut outcome = vote(voters, &ballot, ask, first).await;
             let leaves = || !ask.watch || ask.give_up.is_some_and(|give_up| Instant::now() >= give_up);
             // Who leaves needs more than these. The lead alone may have the key of a holder that is gone; and of several who have
@@ -200,7 +203,7 @@ impl Backend for Quorum {
             for left in (0..MORE_VOTES).rev() {
                 let next = match outcome {
                     Vote::Lost { by_lead: true, .. } if leaves() => None,
-                    Vote::Lost { is_split: true, .. } if leaves() => {
+                    Vote::Lost { is_split: true, .. } if leaves() && has_time() => {
                         sleep(pause(voters, &ballot)).await;
                         // The last word is that of all.
                         if left > 0 { lead(voters, &ballot) } else { None }

@@ -747,6 +747,22 @@ async fn only_a_caller_that_leaves_repeats_a_split_vote() {
     }
 }
 
+/// Promise 9: each vote on slow servers takes several round trips, and its caller's wait is over already.
+#[tokio::test(start_paused = true)]
+async fn split_votes_are_not_repeated_for_longer_than_a_response_timeout() {
+    let (servers, quorum, claim) = scene("aaa");
+    let lead = &servers[quorum.voters.lead("k")];
+    lead.forgets();
+    for server in &servers {
+        server.behaves(Manners::late(80));
+    }
+    lead.behaves(Manners::late(10));
+    let began = Instant::now();
+    assert!(!takes(&quorum, &claim, Ask::default(), &Unanswered::default()).await);
+    assert_eq!(lead.attempts.load(Ordering::Relaxed), 2);
+    assert!(began.elapsed() < RESPONSE_TIMEOUT * 3, "{:?}", began.elapsed());
+}
+
 /// Promise 4: a split vote is repeated at the lead first, but the caller leaves with the answer of all.
 #[tokio::test(start_paused = true)]
 async fn the_last_word_is_that_of_all_servers() {
