@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lock_runtime::LockManager;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
@@ -19,7 +18,8 @@ const TTL: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(bench: &Bench) -> Vec<Row> {
-    let numbers @ [calls, waves, _] = [CALLS, WAVES, WARM].map(|number| bench.scaled(number));
+    // Not fewer waves: memory would still be growing.
+    let numbers @ [calls, waves, _] = [if bench.quick { CALLS / 100 } else { CALLS }, WAVES, WARM];
     let floor = children::start("floor of calls", &bench.server.url(), &numbers);
     let said = children::start("calls", &bench.server.url(), &numbers);
     vec![Row {
@@ -37,9 +37,7 @@ pub(crate) fn run(bench: &Bench) -> Vec<Row> {
 }
 
 pub(crate) async fn child(part: Part) {
-    // So many calls at once take a busy machine longer than the usual half second.
-    let builder = LockManager::builder().response_timeout(Duration::from_secs(5));
-    let locks = builder.connect(&part.url).await.expect("the manager connects");
+    let locks = part.connect().await;
     waves(&part, |id, all| {
         let request = locks.lock(format!("order:{id}"), TTL);
         async move {

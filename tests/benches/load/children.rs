@@ -5,7 +5,7 @@ use std::env;
 use std::process::{self, Command, ExitCode};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind};
+use lock_runtime::{LockError, LockErrorKind, LockManager};
 use tests::process::Process;
 use tokio::runtime::Builder;
 
@@ -27,6 +27,12 @@ pub(crate) struct Part {
 impl Part {
     pub(crate) fn number(&self, index: usize) -> usize {
         self.numbers[index]
+    }
+
+    /// A manager with the default timeouts. A build without optimisation, as in CI, is ten times slower and gets longer ones.
+    pub(crate) async fn connect(&self) -> LockManager {
+        let builder = if cfg!(debug_assertions) { tests::stores::patient() } else { LockManager::builder() };
+        builder.connect(&self.url).await.expect("the manager connects")
     }
 }
 

@@ -54,7 +54,11 @@ async fn take(locks: &LockManager, leases: usize) -> Vec<LockGuard> {
 pub(crate) async fn child(part: Part) {
     let (leases, seconds) = (part.number(0), Duration::from_secs(part.number(1) as u64));
     let client = redis::Client::open(&*part.url).expect("the URL is valid");
-    let mut server = client.get_multiplexed_async_connection().await.expect("the server takes connections");
+    let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
+    let mut server = client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+        .expect("the server takes connections");
     let mut renewals = async || {
         let stats: String = redis::cmd("INFO")
             .arg("commandstats")
@@ -65,7 +69,7 @@ pub(crate) async fn child(part: Part) {
             stats.lines().find_map(|line| line.strip_prefix("cmdstat_evalsha:calls=")?.split(',').next());
         calls.and_then(|calls| calls.parse::<f64>().ok()).unwrap_or_default()
     };
-    let locks = LockManager::connect(&part.url).await.expect("the manager connects");
+    let locks = part.connect().await;
     let fresh = memory();
     let guards = take(&locks, leases).await;
     say("memory", (memory() - fresh) / leases as f64);

@@ -5,7 +5,7 @@
 //! Times are ratios of one run. A call that is `Unavailable` though the server was well, a lease that is lost, and memory that
 //! grows end the program with an error.
 //!
-//! `-- --quick` is a tenth of it, and `--write` puts the table into `docs/benchmarks.md`. Names of loads run these only.
+//! `-- --quick` is a small part of it, and `--write` puts the table into `docs/benchmarks.md`. Names of loads run these only.
 #![allow(clippy::cast_precision_loss, reason = "what is counted here is far below 2^52")]
 
 use std::env;

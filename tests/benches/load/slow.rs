@@ -58,7 +58,7 @@ fn one(bench: &Bench, late: &Late) -> Row {
     let which = if late.is_always { "answers" } else { "one answer in 100" };
     Row {
         load: format!("{which} after {:?}, response timeout {:?}", late.by, late.timeout),
-        calls: tasks * (calls / 2),
+        calls: tasks * (calls / 2) * 2,
         unavailable: said.count("unavailable"),
         is_to_blame: late.by > late.timeout,
         growth: said.get("growth"),
@@ -77,14 +77,14 @@ pub(crate) async fn child(part: Part) {
     let builder = LockManager::builder().connect_timeout(PATIENT * 2);
     let builder = builder.response_timeout(Duration::from_millis(timeout as u64));
     let locks = builder.connect(&part.url).await.expect("the manager connects");
-    // The first half is to warm up.
-    half(&locks, tasks, calls / 2).await;
+    // The first half is to warm up: only its failures count.
+    let first = half(&locks, tasks, calls / 2).await;
     let (warmed, before) = (memory(), processor());
     let all = half(&locks, tasks, calls / 2).await;
     let times: Sample = all.iter().map(|(seconds, _)| *seconds).collect();
     say("processor", (processor() - before) / all.len() as f64);
     say("growth", (memory() - warmed) / 1e6);
-    say("unavailable", all.iter().filter(|(_, failed)| *failed).count() as f64);
+    say("unavailable", first.iter().chain(&all).filter(|(_, failed)| *failed).count() as f64);
     say("median", times.median());
     say("p99", times.quantile(0.99));
     locks.shutdown(PATIENT * 6).await.expect("nothing is left");

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::LockManager;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -42,7 +41,7 @@ pub(crate) fn run(bench: &Bench) -> Vec<Row> {
 }
 
 pub(crate) async fn child(part: Part) {
-    let locks = LockManager::connect(&part.url).await.expect("the manager connects");
+    let locks = part.connect().await;
     let [waiters, rounds, warm] = [0, 1, 2].map(|index| part.number(index));
     let fresh = memory();
     let (mut unavailable, mut seconds, mut processed, mut warmed) = (0, 0.0, 0.0, fresh);

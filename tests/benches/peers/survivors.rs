@@ -3,23 +3,25 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, redis};
-use tests::clock;
 use tests::history::{History, Interval};
 use tests::measure::{Sample, Table};
 use tests::process::Process;
+use tests::{PATIENCE, clock, eventually};
 
 use crate::Bench;
 use crate::children::{self, Part};
 use crate::contenders::{Contender, Product};
 use crate::contest::round_trip;
 use crate::report::Report;
-use crate::runtimes::Flavour;
+use crate::runtimes::{Flavour, block_on};
 
 pub(crate) const PART: &str = "survivors";
 const PROCESSES: usize = 4;
 const SECONDS: usize = 30;
 /// A lock whose holder is killed ends with this.
 const TTL: Duration = Duration::from_secs(1);
+/// Far longer than a grant to a stopped process may last.
+const LONG_TTL: Duration = Duration::from_secs(30);
 /// What is looked at before and after something has happened.
 const AROUND: Duration = Duration::from_millis(100);
 /// For how long nothing happens at first.
@@ -31,9 +33,10 @@ const STOPPED: Duration = Duration::from_millis(700);
 pub(crate) async fn child(part: Part) {
     let locks = LockManager::connect(&part.place.url).await.expect("the product connects");
     let history = History::to_file(part.word::<String>(0).as_ref());
+    let ttl = Duration::from_secs(part.word(1));
     println!("ready");
     loop {
-        let wanted = locks.lock("order:1", TTL).wait(Duration::from_secs(60)).acquire();
+        let wanted = locks.lock("order:1", ttl).wait(Duration::from_secs(60)).acquire();
         let guard = wanted.await.expect("the lock is had in time");
         // In this order: a process that is stopped in between must not believe too long.
         let (now, left) = (Instant::now(), guard.remaining());
@@ -53,10 +56,35 @@ struct Seen {
     round_trip: f64,
 }
 
+fn start(bench: &Bench, flavour: Flavour, file: &str, ttl: Duration) -> Process {
+    children::start(PART, flavour, Product::NAME, &bench.place, &[file.to_owned(), ttl.as_secs().to_string()])
+}
+
+/// From a release to the grant, behind a waiter that wants a long lease and stays stopped; in milliseconds. Without the two
+/// round trips that it takes to hear of an expiry and to ask.
+async fn behind_a_stopped_one(bench: Bench, flavour: Flavour) -> f64 {
+    let dir = tests::temp_dir();
+    let round_trip = round_trip(&mut bench.connection().await).await;
+    let locks = LockManager::connect(&bench.place.url).await.expect("the product connects");
+    let acquire = || locks.lock("order:1", LONG_TTL).wait(LONG_TTL * 2).acquire();
+    let held = acquire().await.expect("the lock is free");
+    let next = tokio::spawn(acquire());
+    let child = start(&bench, flavour, &dir.path().join("holds").display().to_string(), LONG_TTL);
+    eventually("the other one waits", PATIENCE, async || bench.server.exists("queue:{lock:order:1}").await)
+        .await;
+    child.pause();
+    let released = Instant::now();
+    held.release().await;
+    let guard = next.await.expect("it does not panic").expect("the lock is had in time");
+    let took = released.elapsed();
+    guard.release().await;
+    (took.as_secs_f64() - 2.0 * round_trip) * 1_000.0
+}
+
 async fn measure(bench: Bench, flavour: Flavour) -> Seen {
     let dir = tests::temp_dir();
     let file = dir.path().join("holds").display().to_string();
-    let start = || children::start(PART, flavour, Product::NAME, &bench.place, std::slice::from_ref(&file));
+    let start = || start(&bench, flavour, &file, TTL);
     let round_trip = round_trip(&mut bench.connection().await).await;
     let mut children: Vec<Process> = (0..PROCESSES).map(|_| start()).collect();
     for child in &children {
@@ -165,4 +193,7 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     report.timed(row, flavour, target, &format!("{pace:.2}"), pace >= 0.95);
     let met = stopped.quantile(1.0) <= 1_010.0;
     report.timed(row, flavour, "a stopped one costs ≤ 1 s", &format!("{} ms", stopped.spread(0)), met);
+    let cost = block_on(behind_a_stopped_one(bench.by(flavour), flavour));
+    let row = "a waiter with a ttl of 30 s that stays stopped";
+    report.timed(row, flavour, "costs ≤ 1 s", &format!("{cost:.0} ms"), cost <= 1_010.0);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::CHILDREN;
 use crate::child::QUEUES;
 use crate::random::Random;
-use crate::servers::ServerFault;
+use crate::servers::{ServerFault, Victims};
 use crate::topology::Topology;
 
 /// Whose way to the server is disturbed.
@@ -68,8 +68,8 @@ type Maker = fn(&mut Random) -> Fault;
 fn makers(topology: Topology) -> Vec<Maker> {
     match topology {
         Topology::Single => [&SINGLE[..], &RESETS, &NETWORK, &PROCESSES].concat(),
-        Topology::Sentinel => [&REPLICATED[..], &PROCESSES].concat(),
-        Topology::Cluster => [&REPLICATED[..], &[MOVE_SLOTS], &PROCESSES].concat(),
+        Topology::Sentinel => [&REPLICATED[..], &RESETS, &PROCESSES].concat(),
+        Topology::Cluster => [&REPLICATED[..], &[MOVE_SLOTS], &RESETS, &PROCESSES].concat(),
         Topology::Resharding => [&RESHARDING[..], &RESETS, &PROCESSES].concat(),
         Topology::Quorum => [&QUORUM[..], &NETWORK, &PROCESSES].concat(),
     }
@@ -120,12 +120,17 @@ static REPLICATED: [Maker; 5] = [
     |random| Fault::Of(ServerFault::PauseReplicas(random.millis(300, 900))),
 ];
 
-static QUORUM: [Maker; 4] = [
-    |random| Fault::Of(ServerFault::PauseSome(2, random.millis(300, 2_500))),
-    |random| Fault::Of(ServerFault::PauseSome(3, random.millis(300, 1_500))),
-    |random| Fault::Of(ServerFault::RestartOne(random.index(5))),
+static QUORUM: [Maker; 5] = [
+    |random| Fault::Of(ServerFault::PauseSome(victims(2, random), random.millis(300, 2_500))),
+    |random| Fault::Of(ServerFault::PauseSome(victims(3, random), random.millis(300, 1_500))),
+    |random| Fault::Of(ServerFault::RestartSome(victims(1, random))),
+    |random| Fault::Of(ServerFault::RestartSome(victims(2, random))),
     |random| Fault::Split(random.millis(500, 2_500)),
 ];
+
+fn victims(count: usize, random: &mut Random) -> Victims {
+    Victims { first: random.index(5), count }
+}
 
 fn a_child(random: &mut Random) -> usize {
     random.index(CHILDREN)
@@ -169,9 +174,12 @@ impl Fault {
             Self::Of(ServerFault::PauseReplicas(_)) => "replicas paused",
             Self::Of(ServerFault::MoveSlots(_)) => "slots moved",
             Self::Of(ServerFault::MoveQueue(_)) => "lock moved with its queue",
-            Self::Of(ServerFault::PauseSome(2, _)) => "minority paused",
+            Self::Of(ServerFault::PauseSome(Victims { count: 2, .. }, _)) => "minority paused",
             Self::Of(ServerFault::PauseSome(..)) => "majority paused",
-            Self::Of(ServerFault::RestartOne(_)) => "server killed, restarted later",
+            Self::Of(ServerFault::RestartSome(Victims { count: 1, .. })) => {
+                "server killed and restarted empty"
+            }
+            Self::Of(ServerFault::RestartSome(_)) => "two servers killed and restarted empty",
         }
     }
 }

@@ -253,7 +253,7 @@ impl Fleet {
             }
             Fault::SetClockBack(time) => self.servers.single().set_clock(|behind| behind + time),
             Fault::SetClockForward(time) => {
-                self.servers.single().set_clock(|behind| behind.saturating_sub(time))
+                self.servers.single().set_clock(|behind| behind.saturating_sub(time));
             }
             Fault::CloseConnections => self.servers.close_connections().await,
             Fault::ForgetScripts => self.servers.forget_scripts().await,
@@ -327,6 +327,10 @@ impl Fleet {
         let late = if self.lock == Lock::Product { self.settle().await } else { Vec::new() };
         let took = self.began.elapsed();
         self.children.iter().for_each(|child| child.process.say("end"));
+        if self.lock == Lock::Product {
+            // What the last calls leave without an answer lasts for long, so it is found unless it is cleaned up.
+            self.cut(Whose::Everyone, 6, &proxy::Fault::CutReply).await;
+        }
         for child in &self.children {
             let status = child.process.wait(LONGEST_END).await;
             assert!(status.success(), "a process ended with {status}");

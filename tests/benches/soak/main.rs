@@ -156,9 +156,10 @@ async fn soak(options: Options, mut page: Page) -> bool {
     if broken > 0 {
         report::print_part(&product.history);
     }
-    let is_empty = product.history.is_empty();
-    if is_empty || seen == 0 {
-        println!("A check that sees nothing here proves nothing.");
+    let mut missing = report::missing(&product);
+    missing.extend((seen == 0).then_some("violation in the control"));
+    for what in &missing {
+        println!("There was no {what}: a check that sees nothing proves nothing.");
     }
-    broken == 0 && !is_empty && seen > 0
+    broken == 0 && missing.is_empty()
 }

@@ -1,4 +1,4 @@
-//! The controls of all checks besides that of the history: each is given a planted fault, and has to fail.
+//! The controls of all checks besides that for overlaps: each is given a planted fault, and has to fail.
 
 use std::future::pending;
 use std::panic::{self, AssertUnwindSafe};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use lock_runtime::LockManager;
 use tests::PATIENCE;
-use tests::history::{History, Mode};
+use tests::history::{History, Mode, Violation};
 use tests::process::Process;
 use tests::server::RedisServer;
 
@@ -31,6 +31,7 @@ const OWNER: &str = "planted:";
 pub(crate) async fn run() -> String {
     let (servers, mut found) = (Servers::Single(RedisServer::start().await), Found(Vec::new()));
     keys(&servers, &mut found).await;
+    histories(&mut found);
     progress(&mut found).await;
     leases(Database::connect(&servers.single().url()).await, &mut found).await;
     format!("{} planted faults, all found: {}", found.0.len(), found.0.join(", "))
@@ -61,6 +62,24 @@ async fn keys(servers: &Servers, found: &mut Found) {
     server.del("lock:k:0").await;
     server.call::<()>(&["RPUSH", "queue:lock:k:0", &format!("channel 1000 {token}")]).await;
     found.by("place left in a queue", &token, fleet::has_left_nothing(servers, OWNER, &[])).await;
+}
+
+fn histories(found: &mut Found) {
+    let (history, deadline) = (History::new(), Instant::now() + TTL);
+    for (token, fence) in [("first", 2), ("second", 1)] {
+        drop(history.enter("lock:k:0", deadline, token, Some(fence)));
+    }
+    assert!(
+        matches!(history.violations()[..], [Violation::Fence { .. }]),
+        "a fencing token has fallen unseen"
+    );
+    found.0.push("fencing token that falls");
+
+    let history = History::new();
+    let enter = |token| history.enter_as(Mode::Permits(2), "lock:k:0", Instant::now(), deadline, token);
+    drop(["first", "second", "third"].map(enter));
+    assert!(matches!(history.violations()[..], [Violation::Crowd { .. }]), "three had two permits unseen");
+    found.0.push("more holders than permits");
 }
 
 async fn progress(found: &mut Found) {

@@ -59,6 +59,16 @@ pub(crate) fn print(outcome: &Outcome, page: &mut Page) -> usize {
     violations.len()
 }
 
+/// What a run of the product is to try, and has not happened in this one.
+pub(crate) fn missing(Outcome { topology, counts, history, .. }: &Outcome) -> Vec<&'static str> {
+    let all = [
+        ("section", history.is_empty()),
+        ("hand-over", topology.takes_turns() && counts.get("turns handed over") == 0),
+        ("fenced write", topology.takes_permits_and_fences() && counts.get("write accepted") == 0),
+    ];
+    all.into_iter().filter_map(|(what, is_missing)| is_missing.then_some(what)).collect()
+}
+
 fn calls(counts: &Counts) -> String {
     let of = |name| counts.get(name);
     format!(

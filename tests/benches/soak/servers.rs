@@ -1,8 +1,8 @@
 //! The servers of a run, and the faults that only several of them have.
 
-use std::ops::Range;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tests::clock::sleep;
 use tests::cluster::{ClusterSet, slot_of};
 use tests::quorum::QuorumSet;
@@ -44,10 +44,17 @@ pub(crate) enum ServerFault {
     MoveSlots(u16),
     /// The same of the slot of this lock, at which processes take turns.
     MoveQueue(u64),
-    /// So many of the servers are stopped for this long.
-    PauseSome(usize, Duration),
-    /// One server is killed (kill -9), and comes back empty when no lease can be left.
-    RestartOne(usize),
+    /// Servers of a quorum are stopped for this long.
+    PauseSome(Victims, Duration),
+    /// They are killed (kill -9), and come back empty when no lease can be left.
+    RestartSome(Victims),
+}
+
+/// Some servers of a quorum: so many in a row, where the first one follows the last.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Victims {
+    pub(crate) first: usize,
+    pub(crate) count: usize,
 }
 
 /// A primary and its replicas, as they are at the moment.
@@ -201,8 +208,8 @@ return found";
         match fault {
             ServerFault::MoveSlots(count) => return self.move_slots(KEY, count).await,
             ServerFault::MoveQueue(key) => return self.move_slots(&format!("lock:queue:{key}"), 0).await,
-            ServerFault::PauseSome(count, time) => return pause(0..count, self.behind_proxies(), time).await,
-            ServerFault::RestartOne(server) => return self.restart_one(server).await,
+            ServerFault::PauseSome(victims, time) => return pause(&self.some(victims), time).await,
+            ServerFault::RestartSome(victims) => return restart(&self.some(victims)).await,
             _ => {}
         }
         self.in_order().await;
@@ -223,12 +230,7 @@ return found";
                 old.kill().await;
                 group.replicas.iter().for_each(|replica| replica.resume());
             }
-            ServerFault::PauseReplicas(time) => {
-                group.replicas.iter().for_each(|replica| replica.pause());
-                sleep(time).await;
-                group.replicas.iter().for_each(|replica| replica.resume());
-                return;
-            }
+            ServerFault::PauseReplicas(time) => return pause(&group.replicas, time).await,
             _ => old.kill().await,
         }
         let new = self.replaced(&group).await;
@@ -259,18 +261,21 @@ return found";
         }
     }
 
-    async fn restart_one(&self, server: usize) {
-        let server = &self.behind_proxies()[server];
-        server.kill().await;
-        sleep(Topology::Quorum.longest_ttl() + Duration::from_millis(500)).await;
-        server.restart().await;
+    fn some(&self, Victims { first, count }: Victims) -> Vec<&RedisServer> {
+        self.behind_proxies().iter().cycle().skip(first).take(count).collect()
     }
 }
 
-async fn pause(which: Range<usize>, servers: &[RedisServer], time: Duration) {
-    servers[which.clone()].iter().for_each(RedisServer::pause);
+async fn restart(servers: &[&RedisServer]) {
+    join_all(servers.iter().map(|server| server.kill())).await;
+    sleep(Topology::Quorum.longest_ttl() + Duration::from_millis(500)).await;
+    join_all(servers.iter().map(|server| server.restart())).await;
+}
+
+async fn pause(servers: &[&RedisServer], time: Duration) {
+    servers.iter().copied().for_each(RedisServer::pause);
     sleep(time).await;
-    servers[which].iter().for_each(RedisServer::resume);
+    servers.iter().copied().for_each(RedisServer::resume);
 }
 
 /// Those of all locks and shares that a server has, but for what is kept on purpose when its body is over.
