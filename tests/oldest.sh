@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the two crates with the oldest versions of their dependencies that they say are enough.
 #
-#   tests/oldest.sh          builds lock-runtime with all features
-#   tests/oldest.sh test     runs the unit tests of both crates; any command of cargo, with its arguments
+#   tests/oldest.sh                             builds lock-runtime with all features
+#   tests/oldest.sh test --lib --all-features   runs the unit tests of both crates; any command of cargo, with its arguments
 #
 # The versions are chosen in a copy, so Cargo.lock stays as it is.
 set -euo pipefail
@@ -19,5 +19,5 @@ sed -i.bak -e 's/^members = .*/members = ["lock-macros", "lock-runtime"]/' -e '/
 
 # Only a nightly cargo has this option, or one that is told so.
 RUSTC_BOOTSTRAP=1 cargo update --quiet -Z direct-minimal-versions
-[ $# -gt 0 ] || set -- check -p lock-runtime
-CARGO_TARGET_DIR="$build/oldest" cargo "$@" --all-features --locked
+[ $# -gt 0 ] || set -- check -p lock-runtime --all-features
+CARGO_TARGET_DIR="$build/oldest" cargo --locked "$@"

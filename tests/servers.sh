@@ -89,7 +89,7 @@ program() {
             mv "$archive/$file" "$archive/server" || return
         else
             tar -xzf "$archive"/*.tar.gz -C "$archive" "$file" || return
-            make -j "$(getconf _NPROCESSORS_ONLN)" -C "$archive/$file/src" MALLOC=libc BUILD_TLS=no redis-server >"$folder/$name.make.log" 2>&1 || return
+            make -j "$(getconf _NPROCESSORS_ONLN)" -C "$archive/$file/src" OPTIMIZATION=-O1 MALLOC=libc BUILD_TLS=no redis-server >"$folder/$name.make.log" 2>&1 || return
             mv "$archive/$file/src/redis-server" "$archive/server" || return
         fi
         chmod +x "$archive/server"
