@@ -229,7 +229,8 @@ pub(crate) fn schedule(seed: u64, topology: Topology) -> impl Iterator<Item = (D
             makers = self::makers(topology);
             random.shuffle(&mut makers);
         }
-        let pause = random.millis(300, 2_000);
+        // Under Sentinel most faults stop all grants for several seconds.
+        let pause = random.millis(300, 2_000) * if topology == Topology::Sentinel { 3 } else { 1 };
         makers.pop().map(|maker| (pause, maker(&mut random)))
     })
 }

@@ -12,6 +12,7 @@ use tests::{PATIENCE, poll};
 use crate::child::Worker;
 use crate::database::Database;
 use crate::tally::Tally;
+use crate::topology::Topology;
 use crate::ways::any_call;
 
 /// How long calls wait, one like the other.
@@ -70,7 +71,8 @@ pub(crate) async fn work(mut worker: Worker, locks: LockManager) {
         worker.tally.add(outcome);
         if outcome == UNAVAILABLE {
             // While nothing can be had, all the processors are not to be spent on asking for it.
-            tokio::time::sleep(STEP).await;
+            let steps = if worker.topology == Topology::Sentinel { 5 } else { 1 };
+            tokio::time::sleep(STEP * steps).await;
         }
         worker.think().await;
     }
