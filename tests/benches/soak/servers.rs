@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tests::clock::sleep;
+use tests::clock::{sleep, timeout};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::quorum::QuorumSet;
 use tests::sentinels::{SentinelSet, is_primary};
@@ -217,7 +217,7 @@ return found";
         let old = group.primary;
         match fault {
             ServerFault::FailOver => match self {
-                Self::Sentinel(set) => set.fail_over().await,
+                Self::Sentinel(set) => fail_over(set, old).await,
                 Self::Cluster(set) => set.fail_over_to(group.replicas[0]).await,
                 Self::Single(_) | Self::Quorum(_) => {}
             },
@@ -263,6 +263,17 @@ return found";
 
     fn some(&self, Victims { first, count }: Victims) -> Vec<&RedisServer> {
         self.behind_proxies().iter().cycle().skip(first).take(count).collect()
+    }
+}
+
+/// A Sentinel can give up a failover that it was asked for, and does not try again by itself.
+async fn fail_over(set: &SentinelSet, old: &RedisServer) {
+    for _ in 0..5 {
+        set.fail_over().await;
+        if timeout(PATIENCE, set.promoted(old)).await.is_some() {
+            return;
+        }
+        println!("The Sentinel has not carried out the failover, and is asked again.");
     }
 }
 
