@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
-use crate::backend::ticket::SHORT;
+use crate::backend::ticket::{SHORT, granted_for};
 use crate::clock::Moment;
 use crate::lease_state::LeaseState;
 use crate::options::RenewPolicy;
@@ -98,7 +98,7 @@ pub(crate) fn retry(ttl: Duration) -> Duration {
 impl Scheduled {
     /// How long the lease lasts without this renewal, from the last one or from its grant.
     pub(crate) fn lasts(&self) -> Duration {
-        if self.is_short { SHORT.min(self.lease.ttl()) } else { self.lease.ttl() }
+        if self.is_short { granted_for(self.lease.ttl()) } else { self.lease.ttl() }
     }
 
     fn class(&self) -> Class {
@@ -595,7 +595,7 @@ mod tests {
     /// Promise 1: while three quarters of it are left. Not at once: most are released sooner.
     #[tokio::test(start_paused = true)]
     async fn a_grant_for_a_moment_is_extended_sooner_if_it_was_heard_of_late() {
-        for (late, extended_in) in [(0, 100), (200, 38)] {
+        for (late, extended_in) in [(0, 100), (200, 14)] {
             let (schedule, lease) = (Arc::<Schedule>::default(), lease(LONG));
             let granted = lease.now();
             tokio::time::advance(Duration::from_millis(late)).await;

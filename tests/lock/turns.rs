@@ -13,7 +13,7 @@ use tests::events;
 use tests::history::History;
 use tests::measure::takes_at_most;
 use tests::monitor::Monitor;
-use tests::proxy::{Fault, Proxy};
+use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::stores::patient;
 use tests::{PATIENCE, eventually};
@@ -110,7 +110,7 @@ async fn release(guard: LockGuard) {
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
-/// Whether a waiter may have heard so late of its grant that it did not believe it, and asked again: it is granted for a second,
+/// Whether a waiter may have heard so late of its grant that it did not believe it, and asked again: it is granted for 0.9 s,
 /// and half of that has to be left. Asked as soon as the waiter has the lock.
 fn may_ask_again(released: Instant) -> bool {
     released.elapsed() > Duration::from_millis(250)
@@ -185,13 +185,41 @@ async fn a_grant_is_extended_beside_the_body() {
     // On a busy machine the extension may have come first.
     let sent = two.proxies[1].commands();
     let is_extended = sent.iter().any(|command| command.is_script_on(KEY) && !command.is_script_on(QUEUE));
-    assert!(!left.is_zero() && (left <= Duration::from_secs(1) || is_extended || is_late), "{left:?}");
+    assert!(!left.is_zero() && (left <= Duration::from_millis(900) || is_extended || is_late), "{left:?}");
     eventually("it has its ttl", PATIENCE, async || guard.remaining() > TTL / 2).await;
     assert!(two.server.pttl(KEY).await > 15_000);
     let sent = two.proxies[1].take_commands().iter().filter(|command| command.is_script_on(KEY)).count();
     assert!(sent <= 3 || is_late, "the place in the queue, perhaps one look, and one extension: {sent}");
     release(guard).await;
     two.is_clean().await;
+}
+
+/// Promise 1, promise 10: a stopped waiter costs less than a second. Older versions name their ttl in the queue, and believe a
+/// grant for a whole second.
+#[tokio::test]
+async fn a_grant_lasts_as_long_as_its_waiter_believes() {
+    for (ttl, is_older, lasts) in
+        [(TTL, false, 900), (Duration::from_millis(700), false, 700), (TTL, true, 1_000)]
+    {
+        let two = Processes::<2>::patient().await;
+        let held = two.held().await;
+        let waiter = tokio::spawn(two.locks[1].lock("order:1", ttl).wait(PATIENCE).acquire());
+        two.queued(1).await;
+        two.hears(0).await;
+        two.proxies[1].requests(Flow::Hold);
+        if is_older {
+            let entry: String = two.server.call(&["LINDEX", QUEUE, "0"]).await;
+            two.server.call::<()>(&["LSET", QUEUE, "0", &entry.replace(" 900 ", " 30000 ")]).await;
+        }
+        let monitor = Monitor::attach(&two.server);
+        release(held).await;
+        let seen = monitor.settled().await;
+        let last_of = |verb| seen.iter().find(|command| command.is(verb)).unwrap().args.last().unwrap();
+        let granted: u64 = last_of("PUBLISH").split(' ').next().unwrap().parse().unwrap();
+        assert_eq!(last_of("SET").parse::<u64>().unwrap() - granted, lasts);
+        two.proxies[1].pass();
+        waiter.await.unwrap().unwrap().release().await;
+    }
 }
 
 /// Promise 3: it gives its place up.
@@ -320,7 +348,7 @@ async fn a_caller_does_not_depend_on_the_runtime_that_has_released() {
         runtime.shutdown_background();
         took
     };
-    // A grant that is not heard of lasts for a second.
+    // A grant that is not heard of lasts for 0.9 s.
     takes_at_most(Duration::from_millis(500), from_release_to_grant).await;
 }
 

@@ -20,8 +20,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::clock::Moment;
 use crate::util::lock;
 
-/// How long a lock is granted to one that was not heard of for a moment; less if its ttl is shorter.
-pub(crate) const SHORT: Duration = Duration::from_secs(1);
+/// How long a lock is granted to one that was not heard of for a moment. One that has stopped costs the others a second at most,
+/// and they need some of that to notice.
+pub(crate) const SHORT: Duration = Duration::from_millis(900);
 /// A holder that knows of the queue hands the lock on. If it is free nevertheless, that is to let those in who do not queue.
 pub(crate) const FREE_FOR: Duration = Duration::from_millis(10);
 /// What a release has published may come so much later than the news that it has changed the key.
@@ -34,6 +35,11 @@ const INTERVAL: Duration = Duration::from_millis(55);
 const ARREARS: Duration = Duration::from_millis(110);
 /// The next caller of the same process takes the place over, if it comes within this time.
 const KEPT: Duration = Duration::from_millis(10);
+
+/// How long a lock with this ttl is granted for in its turn.
+pub(crate) fn granted_for(ttl: Duration) -> Duration {
+    SHORT.min(ttl)
+}
 
 /// What a store that has a queue answers to a caller that has to wait.
 #[derive(Debug, Clone, Copy)]

@@ -306,7 +306,7 @@ return found";
     tokens
 }
 
-/// Those of all who wait in the queue of a lock. Each process has one entry there: `CHANNEL TTL TOKEN`.
+/// Those of all who wait in the queue of a lock. Each process has one entry there: `CHANNEL LEASE TOKEN`.
 async fn waiting(server: &RedisServer) -> Vec<String> {
     let script = "local found = {}
 for _, key in ipairs(redis.call('KEYS', 'queue:*')) do

@@ -1,7 +1,7 @@
 //! Turns under faults: whatever is lost, late, repeated or forgotten, the next one gets the lock, and only that one.
 
 use tests::monitor::Executed;
-use tests::proxy::{Command, Flow};
+use tests::proxy::Command;
 
 use super::*;
 
@@ -364,9 +364,9 @@ async fn a_grant_that_nobody_takes_is_handed_on() {
     takes_at_most(Duration::from_millis(500), from_release_to_grant).await;
 }
 
-/// Promise 10: a process that is stopped is granted the lock all the same. That costs the next one a second, and not a ttl.
+/// Promise 10: a process that is stopped is granted the lock all the same. That costs the next one 0.9 s, and not a ttl.
 #[tokio::test]
-async fn a_waiter_that_is_stopped_costs_a_second() {
+async fn a_waiter_that_is_stopped_costs_one_short_lease() {
     let from_release_to_grant = async || {
         let three = Processes::<3>::patient().await;
         let held = three.held().await;
@@ -378,11 +378,11 @@ async fn a_waiter_that_is_stopped_costs_a_second() {
         release(held).await;
         let _guard = next.await.unwrap().unwrap();
         let took = released.elapsed();
-        assert!(took >= Duration::from_millis(990), "the one that is stopped has had it for {took:?}");
+        assert!(took >= Duration::from_millis(890), "the one that is stopped has had it for {took:?}");
         stopped.abort();
         took
     };
-    takes_at_most(Duration::from_millis(1_300), from_release_to_grant).await;
+    takes_at_most(Duration::from_millis(1_200), from_release_to_grant).await;
 }
 
 /// Promise 9: the connection on which a process waits leads nowhere, and is replaced when another of its calls notices

@@ -1,7 +1,6 @@
 //! Releases that do not hand the lock on, although another process waits.
 
 use lock_runtime::redis_lock;
-use tests::proxy::Flow;
 use tokio::sync::oneshot;
 
 use super::*;

@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use super::reply;
 use super::scripts::{By, TURN};
 use super::slot::same_slot;
-use crate::backend::ticket::{FREE_FOR, HolderKnows, Rank, Ticket};
+use crate::backend::ticket::{FREE_FOR, HolderKnows, Rank, Ticket, granted_for};
 use crate::backend::{Attempt, BoxFuture, Claim, Unanswered, Watch};
 use crate::clock::Moment;
 use crate::error::StoreError;
@@ -272,7 +272,7 @@ impl Turn<'_> {
     pub(super) fn command(&self, key: &str, by: By, node: &str) -> Cmd {
         let (verb, name) = TURN.named(by);
         // Room for all of it, unless tokens are long or dead ones are named.
-        let mut cmd = Cmd::with_capacity(16, name.len() + 2 * key.len() + 192);
+        let mut cmd = Cmd::with_capacity(17, name.len() + 2 * key.len() + 192);
         cmd.arg(verb).arg(name).arg(2).arg(key).arg(same_slot("queue", key));
         cmd.arg(self.gives_up.map_or("", |claim| &claim.token));
         match &self.asks {
@@ -282,6 +282,7 @@ impl Turn<'_> {
         cmd.arg(format!("{}:", self.turns.notices())).arg(self.runtime.id().to_string());
         cmd.arg(self.asks.map_or(0, |asking| millis_ceil(asking.needs_queue_for()))).arg(self.since);
         cmd.arg(millis_ceil(self.turns.stretch(key))).arg(millis_ceil(FREE_FOR)).arg(node);
+        cmd.arg(self.asks.map_or(0, |asking| millis_ceil(granted_for(asking.claim.ttl))));
         for token in self.asks.iter().flat_map(|asking| asking.dead) {
             cmd.arg(&**token);
         }

@@ -1,7 +1,7 @@
 -- Gives up a lock, asks for it, or both in one step. Processes that wait for a lock take turns: when it is given up, it
 -- goes to the first process in the lock's queue.
 --
--- KEYS: the lock; its queue, a list with one entry for each process that waits: 'CHANNEL TTL TOKEN'.
+-- KEYS: the lock; its queue, a list with one entry for each process that waits: 'CHANNEL LEASE TOKEN'.
 -- ARGV: 1 the token that is given up, or ''
 --       2 the token that asks for the lock, or '', and 3 its ttl in ms
 --       4 the beginning of all channels of its process, and 5 the rest of the one on which it listens
@@ -9,7 +9,8 @@
 --       7 since when the lock has not been free, in ms of the server's clock, or 0
 --       8 for how many ms that may last, and 9 for how many it is free then
 --       10 what its messages begin with: the name of the node in a cluster, else ''
---       11 … dead tokens: a key that carries one of them is free
+--       11 the lease in ms that it is granted in its turn
+--       12 … dead tokens: a key that carries one of them is free
 -- Returns, if nothing was asked for or the lock was not there to be given up: 1 if it was, 2 if it was only waited for,
 -- else 0. Otherwise, if granted:
 -- {0, how many processes wait, since when the lock has not been free, server time in ms}; if held: {1, its PTTL, server time
@@ -17,7 +18,8 @@
 -- 1: yes, 2: soon)}, and of a string its length and its beginning (holder.rs says how much of it), or of what is no lock its type.
 local lock, queue = KEYS[1], KEYS[2]
 local given_up, token, ttl, process = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
--- A grant to another process is short: it may be stopped. It extends the lease once it is there.
+-- A grant to another process is short: it may be stopped. It extends the lease once it is there. Older versions enter
+-- their ttl as the lease, and count on this much of it.
 local SHORT = 1000
 -- No token of this crate is as long as this. Others may set values of any size.
 local LONGEST = 2048
@@ -73,11 +75,11 @@ elseif given_up ~= '' and holder ~= token and not (own and string.sub(entries[ow
   -- It was not there, and no earlier sending of this request has given it up.
   return has_waited and token == '' and 2 or 0
 end
-if type(holder) == 'table' and ARGV[11] then
-  redis.pcall('ZREM', lock, unpack(ARGV, 11))
+if type(holder) == 'table' and ARGV[12] then
+  redis.pcall('ZREM', lock, unpack(ARGV, 12))
   holder = redis.pcall('GET', lock)
 end
-for i = 11, #ARGV do
+for i = 12, #ARGV do
   if holder == ARGV[i] then
     holder = false
   end
@@ -149,7 +151,7 @@ if ARGV[6] == '0' then
     before = -1
   end
 else
-  local entry = process .. ARGV[5] .. ' ' .. ARGV[3] .. ' ' .. token
+  local entry = process .. ARGV[5] .. ' ' .. ARGV[11] .. ' ' .. token
   if before < 0 then
     -- Where it cannot wait in the queue, it learns of changes of the lock.
     local length = redis.pcall('RPUSH', queue, entry)
