@@ -3,6 +3,7 @@
 //! Their keys are made once for each call site and outcome: made each time, they would cost as much as the lock.
 //! The recorder is asked each time, as it may be another one.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::RwLock;
 use std::time::Duration;
@@ -16,6 +17,11 @@ use crate::util::unpoisoned;
 /// None is ever removed, so threads need not count who uses them.
 static KEYS: RwLock<BTreeMap<Id, &[Key]>> = RwLock::new(BTreeMap::new());
 static METADATA: Metadata<'static> = Metadata::new("lock_runtime", Level::INFO, Some(module_path!()));
+
+thread_local! {
+    /// Those that this thread has used. Threads that only read [`KEYS`] still take its lock from each other's caches.
+    static USED: RefCell<BTreeMap<Id, &'static [Key]>> = const { RefCell::new(BTreeMap::new()) };
+}
 
 /// A metric: its name, and what it says.
 struct Metric(&'static str, &'static str);
@@ -136,8 +142,14 @@ impl Event {
 
     fn keys(&self, site: CallSite, outcome: &'static str) -> &'static [Key] {
         let id = Id::new(self, site, outcome);
+        // A thread that is ending has none any more.
+        if let Ok(Some(keys)) = USED.try_with(|used| used.borrow().get(&id).copied()) {
+            return keys;
+        }
         let kept = unpoisoned(KEYS.read()).get(&id).copied();
-        kept.unwrap_or_else(|| self.make_keys(id, site, outcome))
+        let keys = kept.unwrap_or_else(|| self.make_keys(id, site, outcome));
+        USED.try_with(|used| used.borrow_mut().insert(id, keys)).ok();
+        keys
     }
 
     #[cold]
@@ -166,7 +178,7 @@ fn describe(recorder: &dyn Recorder) {
 
 /// An event, a call site and an outcome, each known by where it stands in the program: there are no more of them than
 /// the program has.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Id {
     // What differs most often first: each call looks one up.
     site: SiteId,
