@@ -162,7 +162,8 @@ impl Acquisition<'_> {
                 kept,
             };
             let entered = Positions::enter(self.lease.core().queue(), arrival).await;
-            let mut made = match self.enters(entered)?.and_then(|made| self.take_first_attempt(made)) {
+            let mut made = match self.enters(entered, waiting)?.and_then(|made| self.take_first_attempt(made))
+            {
                 Some(AttemptEnd::Granted) => return Ok(()),
                 Some(AttemptEnd::Held(held)) => Some(held),
                 _ => None,
@@ -179,22 +180,41 @@ impl Acquisition<'_> {
     }
 
     /// Has its turn, or none. With the attempt that the release before it may have made.
-    fn enters(&mut self, entered: Result<Positions, (usize, Refused)>) -> Result<Option<Made>, LockError> {
+    fn enters(
+        &mut self,
+        entered: Result<Positions, (usize, Refused)>,
+        comes_back: bool,
+    ) -> Result<Option<Made>, LockError> {
         match entered {
             Ok(positions) => {
                 let positions = self.positions.insert(positions);
                 positions.took_over().for_each(|lease| note_max_hold(&lease));
-                Ok(positions.first_attempt())
+                let made = positions.first_attempt();
+                if made.is_none() && !comes_back {
+                    self.take_token()?;
+                }
+                Ok(made)
             }
             Err((index, Refused::Busy(holder))) => Err(self.busy(index, None, holder)),
             Err((_, Refused::Unavailable(error))) => Err(self.unavailable(error)),
         }
     }
 
+    /// It asks for itself. If a release has asked for it in vain, its first token is being cleaned up.
+    fn take_token(&self) -> Result<(), LockError> {
+        if !self.lease.take_token() {
+            let another = self.lease.with_another_token().map_err(|cause| self.unavailable(cause))?;
+            self.lease.adopt(Arc::new(another));
+        }
+        Ok(())
+    }
+
     /// Takes the attempt that the release before it has made.
     fn take_first_attempt(&mut self, made: Made) -> Option<AttemptEnd> {
         let Made { lease, asked, attempt, unanswered } = made;
-        self.lease.adopt(lease);
+        if !Arc::ptr_eq(&lease, self.lease.state()) {
+            self.lease.adopt(lease);
+        }
         self.unanswered = unanswered;
         match attempt {
             Attempt::Granted { fence } if self.lease.grant(asked, fence) => Some(AttemptEnd::Granted),
@@ -267,7 +287,7 @@ impl Acquisition<'_> {
     /// Whether the store has granted it the lock in its turn.
     fn is_granted(&self) -> bool {
         let Some(ticket) = self.unanswered.ticket() else { return false };
-        let lasts = ticket::SHORT.min(self.lease.ttl());
+        let lasts = ticket::granted_for(self.lease.ttl());
         let Some(granted) = ticket.take_grant() else { return false };
         let is_granted = self.lease.grant_unasked(granted, lasts);
         if !is_granted {

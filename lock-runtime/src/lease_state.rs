@@ -37,7 +37,9 @@ pub(crate) struct LeaseState {
     site: CallSite,
     claim: Claim,
     token: Token,
-    /// Another token by which it was granted: see [`adopt`](Self::adopt).
+    /// Its first token is in use: see [`take_token`](Self::take_token).
+    is_token_taken: AtomicBool,
+    /// Has the token that stands in for the first one: see [`adopt`](Self::adopt).
     adopted: OnceLock<Arc<LeaseState>>,
     /// The store's time goes on while this machine is suspended.
     is_remote: bool,
@@ -76,6 +78,7 @@ impl LeaseState {
             site,
             claim,
             token,
+            is_token_taken: AtomicBool::new(false),
             adopted: OnceLock::new(),
             is_remote,
             times: Mutex::new(Times::new(now, now, ttl, Stage::Asked)),
@@ -97,15 +100,28 @@ impl LeaseState {
         Self::new(site, claim, token, false)
     }
 
-    /// The same lease with a token of its own. It can be asked for while it is not certain that the one that wants it is
-    /// still there; if not, nothing is left of this one's token but the other's is as new.
-    pub(crate) fn with_another_token(&self) -> Result<Self, StoreError> {
-        let token = self.token.another()?;
-        let claim = Claim { token: token.shared(), ..self.claim.clone() };
-        Ok(Self::new(self.site, claim, token, self.is_remote))
+    /// Whether its first token is still unused, and is the asker's from now on. A waiter and the release before it may both want
+    /// to ask. They must not share a token: the clean-up of the one would delete the key of the other.
+    pub(crate) fn take_token(&self) -> bool {
+        !self.is_token_taken.swap(true, Ordering::AcqRel)
     }
 
-    /// From now on it has the token of a lease that was asked for in its place. Before its own was used, and once.
+    /// The same lease with a new token, not granted yet.
+    pub(crate) fn with_another_token(&self) -> Result<Self, StoreError> {
+        Ok(self.with_token(self.token.another()?))
+    }
+
+    /// The same with its first token, whatever it has adopted since.
+    pub(crate) fn with_first_token(&self) -> Self {
+        self.with_token(self.token.clone())
+    }
+
+    fn with_token(&self, token: Token) -> Self {
+        let claim = Claim { token: token.shared(), ..self.claim.clone() };
+        Self::new(self.site, claim, token, self.is_remote)
+    }
+
+    /// From now on it has the token of that lease. Once, and before its caller has asked.
     pub(crate) fn adopt(&self, lease: Arc<Self>) {
         self.adopted.get_or_init(|| lease);
     }
@@ -118,6 +134,11 @@ impl LeaseState {
 
     pub(crate) fn claim(&self) -> &Claim {
         self.adopted.get().map_or(&self.claim, |lease| &lease.claim)
+    }
+
+    /// The claim with its first token.
+    pub(crate) fn first_claim(&self) -> &Claim {
+        &self.claim
     }
 
     pub(crate) fn ttl(&self) -> Duration {
@@ -502,14 +523,17 @@ mod tests {
 
     /// Promise 2: what is asked for in its place, and perhaps granted to none, must not look like its own.
     #[test]
-    fn one_that_is_asked_for_in_its_place_has_another_token_until_it_is_adopted() {
+    fn only_the_first_to_ask_has_its_first_token() {
         let wanted = lease();
+        let first = Arc::clone(&wanted.claim().token);
+        assert!(wanted.take_token() && !wanted.take_token());
         let asked = Arc::new(wanted.with_another_token().unwrap());
         assert_ne!(asked.claim().token, wanted.claim().token);
         assert_eq!(&*asked.claim().token, asked.token().as_str());
         wanted.adopt(Arc::clone(&asked));
         assert_eq!(wanted.claim().token, asked.claim().token);
         assert_eq!(wanted.token().as_str(), asked.token().as_str());
+        assert_eq!([&wanted.first_claim().token, &wanted.with_first_token().claim().token], [&first; 2]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -139,7 +139,7 @@ impl PendingRelease {
             HandsOver::AmongProcesses => positions.next(true)?,
         };
         // Without a token for it, it asks for itself.
-        Some((position, Box::new(Successor::new(lease, &wanted, give_up).ok()?)))
+        Some((position, Box::new(Successor::new(lease, wanted, give_up).ok()?)))
     }
 
     /// Releases, and asks for the next one in the same step.

@@ -1,8 +1,8 @@
 //! The next caller of a process: the release of a lock asks for it in the same step. So a lock is handed on in one round trip.
 //!
-//! While the release is on its way, the next caller may leave, or not be polled. So it is asked for with a token of its own.
-//! The caller adopts that when it takes what was granted; if it does not, the token is cleaned up like that of any
-//! acquisition that was dropped, and the caller has lost nothing.
+//! While the release is on its way, the next caller may leave, or not be polled. So the release takes the
+//! caller's token, and gives it back with the answer. If the caller does not take the answer, the token is cleaned up like that of any
+//! acquisition that was dropped. The caller has lost nothing: it, or a later release, asks with another token.
 
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ use crate::queue::{FirstAttempt, Made};
 
 /// A caller that is asked for, and what it is answered. Dropped before that is taken, it undoes what was sent.
 pub(crate) struct Successor {
+    /// Is asked for with its first token. It may be the caller's own lease, and adopt another one at any time.
     lease: LeaseRef,
     give_up: Option<Instant>,
     unanswered: Unanswered,
@@ -30,19 +31,20 @@ impl Successor {
     /// Of a caller that wants this, and waits until then.
     pub(crate) fn new(
         releasing: &LeaseRef,
-        wanted: &LeaseState,
+        wanted: Arc<LeaseState>,
         give_up: Option<Instant>,
     ) -> Result<Self, StoreError> {
-        let lease = LeaseRef::of(releasing.core(), Arc::new(wanted.with_another_token()?));
+        let wanted = if wanted.take_token() { wanted } else { Arc::new(wanted.with_another_token()?) };
+        let lease = LeaseRef::of(releasing.core(), wanted);
         Ok(Self { lease, give_up, unanswered: Unanswered::default(), answer: Exclusive::default() })
     }
 
     /// Releases a lock, and asks for this one in the same step.
     pub(crate) async fn ask(&mut self, releasing: &LeaseRef) -> Result<Released, StoreError> {
         let asked = self.lease.now();
-        let backend = releasing.core().backend();
+        let (backend, claim) = (releasing.core().backend(), self.lease.first_claim());
         let HandedOver { released, next } =
-            backend.hand_over(releasing.claim(), self.lease.claim(), self.give_up, &self.unanswered).await?;
+            backend.hand_over(releasing.claim(), claim, self.give_up, &self.unanswered).await?;
         *inside(&mut self.answer) = next.map(|attempt| (asked, attempt));
         Ok(released)
     }
@@ -65,7 +67,8 @@ impl Drop for Successor {
     fn drop(&mut self) {
         let is_granted = matches!(inside(&mut self.answer), Some((_, Attempt::Granted { .. })));
         if is_granted || !self.unanswered.is_empty() {
-            cleanup::acquisition(self.lease.clone(), &self.unanswered, is_granted);
+            let asked = LeaseRef::of(self.lease.core(), Arc::new(self.lease.with_first_token()));
+            cleanup::acquisition(asked, &self.unanswered, is_granted);
         }
     }
 }

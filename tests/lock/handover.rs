@@ -122,7 +122,7 @@ async fn the_last_caller_leaves_no_key_behind() {
     locks.shutdown(PATIENCE).await.unwrap();
 }
 
-/// Promise 3: the release is dropped on its way.
+/// Promise 2, promise 3: the release is dropped on its way. What it has asked for is cleaned up, so the caller needs another token.
 #[tokio::test]
 async fn a_release_that_is_dropped_hands_on_all_the_same() {
     let (server, proxy, locks) = with_patience().await;
@@ -132,12 +132,13 @@ async fn a_release_that_is_dropped_hands_on_all_the_same() {
     tokio::task::yield_now().await;
     proxy.next_where(hands_over, Fault::HoldReply);
     let mut release = Box::pin(held.release());
-    tokio::select! {
+    let in_vain = tokio::select! {
         _ = release.as_mut() => panic!("it has no answer"),
-        _ = has_another(&server, &token) => {}
-    }
+        in_vain = has_another(&server, &token) => in_vain,
+    };
     drop(release);
     let guard = next.await.unwrap().unwrap();
+    assert_ne!(guard.token(), in_vain, "the clean-up would delete its key");
     assert_eq!(server.get(KEY).await.as_deref(), Some(guard.token()));
     proxy.release();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -206,7 +207,7 @@ async fn a_lock_that_was_lost_is_not_handed_over() {
     next.await.unwrap().unwrap().release().await;
 }
 
-/// Promise 10: it is kept without being polled, and was granted the lock meanwhile.
+/// Promise 2, promise 10: it is kept without being polled, and was granted the lock meanwhile.
 #[tokio::test]
 async fn a_caller_that_is_not_polled_keeps_the_others_out_no_longer_than_a_response_timeout() {
     let (server, _proxy, locks) = behind_a_proxy().await;
@@ -215,7 +216,9 @@ async fn a_caller_that_is_not_polled_keeps_the_others_out_no_longer_than_a_respo
     assert!(poll_once(parked.as_mut()).is_pending());
     let next = waiting(&locks);
     tokio::task::yield_now().await;
+    let token = held.token().to_owned();
     held.release().await;
+    let in_vain = has_another(&server, &token).await;
     let guard = tokio::time::timeout(PATIENCE, next).await.expect("far less than the ttl");
     let guard = guard.unwrap().unwrap();
     assert_eq!(server.get(KEY).await.as_deref(), Some(guard.token()));
@@ -226,6 +229,8 @@ async fn a_caller_that_is_not_polled_keeps_the_others_out_no_longer_than_a_respo
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let guard = parked.await.unwrap();
     assert!(!later.is_finished());
+    assert_ne!(guard.token(), in_vain, "the clean-up would delete its key");
+    assert_eq!(server.get(KEY).await.as_deref(), Some(guard.token()));
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     later.await.unwrap().unwrap().release().await;
 }

@@ -49,8 +49,8 @@
 //! before all that came later. If the store has granted it the lock meanwhile, it holds: a grant is the truth, and the one
 //! that overtook it will be refused.
 //!
-//! **What is granted to one that does not come is given back.** A release asks for the next one by a token that is not that
-//! one's own. If it has left, or is not polled in time, the token is cleaned up before another one asks.
+//! **What is granted to one that does not come is given back.** A release asks for the next one by a token that nothing
+//! else uses. If that one has left, or is not polled in time, the token is cleaned up before another one asks.
 //!
 //! **No turn is lost.** Each owner has a value whose drop gives the turn on: [`waiting::Waiting`] while it is called,
 //! [`position::Position`] from then on. A wake-up is stored in the waiter, so none is lost between its look at the queue
@@ -145,7 +145,7 @@ pub(crate) trait FirstAttempt: Send + Sync {
 
 /// What such an attempt came to.
 pub(crate) struct Made {
-    /// Has the token with which it was made.
+    /// Has the token with which it was made. Mostly the caller's own.
     pub(crate) lease: Arc<LeaseState>,
     pub(crate) asked: Moment,
     pub(crate) attempt: Attempt,

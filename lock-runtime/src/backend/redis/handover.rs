@@ -170,11 +170,12 @@ impl RedisBackend {
         takes_turns: bool,
         unanswered: &Unanswered,
     ) -> Result<HandedOver, Failure> {
-        let answer = self.asker.ask(Request::hand_over(claim, next, takes_turns), unanswered, &[]).await;
-        if is_refused(&answer).is_some_and(|error| !reply::is_wrong_type(error)) {
+        let unless_refused = |answer| is_refused(&answer).is_none_or(reply::is_wrong_type).then_some(answer);
+        let request = Request::hand_over(claim, next, takes_turns);
+        let Some(answer) = unless_refused(self.asker.ask(request, unanswered, &[]).await) else {
             // Boxed: rarely needed, and its state would be part of every hand-over.
             return Box::pin(self.give_up_only(claim, unanswered)).await;
-        }
+        };
         let released = self.released(claim, answer, unanswered).await?;
         let next = matches!(released, Released::Done).then_some(Attempt::Granted { fence: None });
         Ok(HandedOver { released, next })
