@@ -14,6 +14,8 @@ pub(crate) struct Work {
     pub(crate) tasks: usize,
     /// For how many milliseconds the lock is held. Timers are coarse: what it comes to is measured.
     pub(crate) hold: u64,
+    /// A thread sleeps for that time. A timer of tokio takes a millisecond longer.
+    pub(crate) is_exact: bool,
     /// For how many milliseconds it does something else before it wants the lock again.
     pub(crate) think: u64,
 }
@@ -21,12 +23,21 @@ pub(crate) struct Work {
 impl Work {
     /// Holds of a millisecond, and some time in between if others want the lock.
     pub(crate) const fn ordinary(tasks: usize) -> Self {
-        Self { tasks, hold: 1, think: if tasks > 1 { 5 } else { 0 } }
+        Self { tasks, hold: 1, is_exact: false, think: if tasks > 1 { 5 } else { 0 } }
     }
 
     /// Bodies of no length, one after the other.
     pub(crate) const fn hot(tasks: usize) -> Self {
-        Self { tasks, hold: 0, think: 0 }
+        Self { tasks, hold: 0, is_exact: false, think: 0 }
+    }
+
+    async fn body(self) {
+        if self.is_exact {
+            let sleep = move || std::thread::sleep(Duration::from_millis(self.hold));
+            tokio::task::spawn_blocking(sleep).await.expect("it only sleeps");
+        } else {
+            pause(self.hold).await;
+        }
     }
 }
 
@@ -116,7 +127,7 @@ async fn compete<C: Contender>(mut contender: C, key: Key, work: Work, end: End)
         let asked = Instant::now();
         let body = async {
             let granted = Instant::now();
-            pause(work.hold).await;
+            work.body().await;
             Hold { granted, waited: granted - asked, held: granted.elapsed() }
         };
         let held = tokio::time::timeout(HOPELESS, contender.hold(&key, body)).await;

@@ -21,7 +21,7 @@ use tests::page::Page;
 use tests::proxy::{Flow, Proxy};
 use tests::server::RedisServer;
 
-use crate::contenders::{Contender, Key, Place, Product};
+use crate::contenders::{AsyncRedisLock, Contender, Key, Place, Product, Rlock, Rslock};
 use crate::report::Report;
 use crate::runtimes::{DELAY, Flavour};
 
@@ -69,6 +69,17 @@ impl Bench {
     pub(crate) async fn connection(&self) -> MultiplexedConnection {
         let client = redis::Client::open(&*self.place.url).expect("the URL is our own");
         client.get_multiplexed_async_connection().await.expect("the server takes connections")
+    }
+
+    /// The names of those that can wait for a lock, the product first. The peers have no target, so a quick run leaves them out.
+    pub(crate) fn contenders(&self) -> &'static [&'static str] {
+        let all = &[Product::NAME, Rslock::NAME, Rlock::NAME, AsyncRedisLock::NAME];
+        if self.quick { &all[..1] } else { all }
+    }
+
+    /// All columns; in a quick run only these, which show all that is counted.
+    pub(crate) fn columns(&self, quick: &'static [Flavour]) -> &'static [Flavour] {
+        if self.quick { quick } else { &Flavour::ALL }
     }
 
     /// How many times something is done that is only done often for the sake of precision.

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::redis;
-use tests::monitor::Monitor;
+use tests::measure::Table;
+use tests::monitor::{Executed, Monitor};
 
 use crate::Bench;
-use crate::contenders::{Contender, Key, Product};
+use crate::contenders::{Contender, Key, Product, with_contender};
 use crate::report::Report;
 use crate::runtimes::Flavour;
 
@@ -14,6 +15,7 @@ use crate::runtimes::Flavour;
 const WINDOW: Duration = Duration::from_secs(4);
 /// So many changes a second.
 const RATE: u32 = 1_200;
+const OTHER: &str = "someone else";
 
 struct Seen {
     changes: u32,
@@ -23,11 +25,12 @@ struct Seen {
     woken: Duration,
 }
 
-async fn measure(bench: Bench) -> Seen {
-    let mut waiter = Product::connect(&bench.place).await.expect("the product connects");
-    let (mut server, key) = (bench.connection().await, Key::new(3));
+async fn measure<C: Contender>(bench: Bench) -> Seen {
+    let mut waiter = C::connect(&bench.place).await.expect("a contender connects");
+    // The others are not behind the link.
+    let (mut server, key) = (bench.server.connection().await, Key::new(3));
     let mut change = redis::cmd("SET");
-    change.arg(&key.name).arg("someone else").arg("PX").arg(60_000);
+    change.arg(&key.name).arg(OTHER).arg("PX").arg(60_000);
     change.exec_async(&mut server).await.expect("the server answers");
     let (monitor, name) = (Monitor::attach(&bench.server), key.name.clone());
     let waiting = tokio::spawn(async move {
@@ -42,7 +45,9 @@ async fn measure(bench: Bench) -> Seen {
             changes += 1;
         }
     }
-    let sent = monitor.wire().await.into_iter().filter(|seen| seen.is_script_on(&name)).count();
+    let is_the_waiters =
+        |seen: &Executed| seen.args.contains(&name) && !seen.args.iter().any(|arg| arg == OTHER);
+    let sent = monitor.wire().await.into_iter().filter(is_the_waiters).count();
     let commands = sent as f64 / began.elapsed().as_secs_f64();
     let freed = Instant::now();
     redis::cmd("DEL").arg(&name).exec_async(&mut server).await.expect("the server answers");
@@ -50,19 +55,22 @@ async fn measure(bench: Bench) -> Seen {
     Seen { changes, commands, woken: granted.saturating_duration_since(freed) }
 }
 
-/// Runs the row on both runtimes.
+/// Runs the row in all columns.
 pub(crate) fn run(bench: &Bench, report: &mut Report) {
     report.say("## A key that others overwrite under a waiter\n");
-    for flavour in Flavour::BOTH {
-        let Seen { changes, commands, woken } = flavour.run(measure(bench.by(flavour)));
-        let row = format!("a key that others overwrite {RATE} times a second");
-        report.say(&format!(
-            "{}: {changes} changes, {commands:.1} commands a second, woken after {woken:.1?}\n",
-            flavour.name()
-        ));
-        let measured = format!("{commands:.1}");
-        report.counted(&row, flavour, "≤ 20 commands a second", &measured, commands <= 20.0);
-        let met = woken <= Duration::from_millis(60);
-        report.timed(&row, flavour, "woken within 60 ms of the last change", &format!("{woken:.1?}"), met);
+    let mut table = Table::new(["contender", "runtime", "changes", "commands a second", "woken after, ms"]);
+    for &flavour in bench.columns(&Flavour::BOTH) {
+        for &name in bench.contenders() {
+            let seen = with_contender!(name, |C| flavour.run(measure::<C>(bench.by(flavour))));
+            let (commands, woken) = (format!("{:.1}", seen.commands), seen.woken.as_secs_f64() * 1_000.0);
+            table.row([name, flavour.name(), &seen.changes.to_string(), &commands, &format!("{woken:.1}")]);
+            if name == Product::NAME {
+                let row = format!("a key that others overwrite {RATE} times a second");
+                report.counted(&row, flavour, "≤ 20 commands a second", &commands, seen.commands <= 20.0);
+                let target = "woken within 60 ms of the last change";
+                report.timed(&row, flavour, target, &format!("{woken:.1} ms"), woken <= 60.0);
+            }
+        }
     }
+    report.say(&table.markdown());
 }

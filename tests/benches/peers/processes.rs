@@ -9,7 +9,7 @@ use tests::process::Process;
 
 use crate::Bench;
 use crate::children::{self, Part};
-use crate::contenders::{AsyncRedisLock, Contender, Key, Product, Rlock, Rslock};
+use crate::contenders::{Contender, Key, Product};
 use crate::contest::{Course, End, Work, contest, round_trip};
 use crate::report::Report;
 use crate::runtimes::Flavour;
@@ -46,13 +46,13 @@ impl Crowd {
     }
 
     /// What a child is told, as it reads it in [`child`].
-    fn words(self) -> [String; 5] {
-        let Work { tasks, hold, think } = self.work;
+    fn words(self) -> [String; 6] {
+        let Work { tasks, hold, is_exact, think } = self.work;
         let (kind, end) = match self.until {
             Until::Holds(holds) => ("holds", holds.to_string()),
             Until::Over(window) => ("ms", window.as_millis().to_string()),
         };
-        [tasks.to_string(), hold.to_string(), think.to_string(), kind.into(), end]
+        [tasks.to_string(), hold.to_string(), think.to_string(), kind.into(), end, is_exact.to_string()]
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) async fn child<C: Contender>(part: Part) {
     println!("ready");
     let Some(start) = children::hear().await.and_then(|line| line.parse::<u64>().ok()) else { return };
     tokio::time::sleep(Duration::from_nanos(start.saturating_sub(clock::now_ns()))).await;
-    let work = Work { tasks: part.word(0), hold: part.word(1), think: part.word(2) };
+    let work = Work { tasks: part.word(0), hold: part.word(1), think: part.word(2), is_exact: part.word(5) };
     let end = match &*part.word::<String>(3) {
         "ms" => End::At(Instant::now() + Duration::from_millis(part.word(4))),
         _ => End::Holds(part.word(4)),
@@ -163,13 +163,10 @@ struct Measured {
 async fn measure(bench: Bench, flavour: Flavour) -> Measured {
     let each = bench.scaled(HOLDS);
     let crowd = Crowd::ordinary(Until::Holds(each));
-    let all = [Product::NAME, Rslock::NAME, Rlock::NAME, AsyncRedisLock::NAME];
-    // The peers have no target of their own, so that a quick run leaves them out.
-    let names = if bench.quick { &all[..1] } else { &all[..] };
     let over = bench.window(WINDOW);
     let mut entrants = Vec::new();
     let mut windows = Vec::new();
-    for &name in names {
+    for &name in bench.contenders() {
         windows.push(window(&bench, flavour, name, Crowd::ordinary(Until::Over(over))).await);
         let bench = bench.clone();
         entrants.push(Entrant::new(name, move || {

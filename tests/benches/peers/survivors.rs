@@ -60,11 +60,9 @@ fn start(bench: &Bench, flavour: Flavour, file: &str, ttl: Duration) -> Process 
     children::start(PART, flavour, Product::NAME, &bench.place, &[file.to_owned(), ttl.as_secs().to_string()])
 }
 
-/// From a release to the grant, behind a waiter that wants a long lease and stays stopped; in milliseconds. Without the two
-/// round trips that it takes to hear of an expiry and to ask.
+/// From a release to the grant, behind a waiter that wants a long lease and stays stopped; in milliseconds.
 async fn behind_a_stopped_one(bench: Bench, flavour: Flavour) -> f64 {
     let dir = tests::temp_dir();
-    let round_trip = round_trip(&mut bench.connection().await).await;
     let locks = LockManager::connect(&bench.place.url).await.expect("the product connects");
     let acquire = || locks.lock("order:1", LONG_TTL).wait(LONG_TTL * 2).acquire();
     let held = acquire().await.expect("the lock is free");
@@ -78,7 +76,7 @@ async fn behind_a_stopped_one(bench: Bench, flavour: Flavour) -> f64 {
     let guard = next.await.expect("it does not panic").expect("the lock is had in time");
     let took = released.elapsed();
     guard.release().await;
-    (took.as_secs_f64() - 2.0 * round_trip) * 1_000.0
+    took.as_secs_f64() * 1_000.0
 }
 
 async fn measure(bench: Bench, flavour: Flavour) -> Seen {
@@ -170,7 +168,8 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     report.say("## Processes that are killed and stopped\n");
     report.say(&format!(
         "For {seconds} s, {PROCESSES} processes take one lock for 1 ms each. Each second one is killed, and another one \
-         is stopped for {STOPPED:?}.\n"
+         is stopped for {STOPPED:?}. Only behind the link: without it, a process takes far longer to end than a round trip. The \
+         peers have no queue in which a waiter could hold others up.\n"
     ));
     // Elsewhere it takes far longer to end a process than a command is on its way.
     let flavour = Flavour::Delayed;
@@ -191,9 +190,9 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     report.timed(row, flavour, target, &killed.spread(1), killed.median() <= 1.0);
     let (target, pace) = ("between them ≥ 0.95 of the speed before", seen.pace());
     report.timed(row, flavour, target, &format!("{pace:.2}"), pace >= 0.95);
-    let met = stopped.quantile(1.0) <= 1_010.0;
+    let met = stopped.quantile(1.0) <= 1_000.0;
     report.timed(row, flavour, "a stopped one costs ≤ 1 s", &format!("{} ms", stopped.spread(0)), met);
     let cost = block_on(behind_a_stopped_one(bench.by(flavour), flavour));
     let row = "a waiter with a ttl of 30 s that stays stopped";
-    report.timed(row, flavour, "costs ≤ 1 s", &format!("{cost:.0} ms"), cost <= 1_010.0);
+    report.timed(row, flavour, "costs ≤ 1 s", &format!("{cost:.0} ms"), cost <= 1_000.0);
 }
