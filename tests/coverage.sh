@@ -1,11 +1,32 @@
 #!/usr/bin/env bash
-# Runs all tests, and prints how many lines of the two crates they come past, and which they do not. Arguments go to
-# `cargo test`. Needs cargo-llvm-cov.
+# Prints how many lines of the two crates the tests come past, and which they do not.
+#
+#   tests/coverage.sh           all tests; arguments go to `cargo test`
+#   tests/coverage.sh --short   the unit tests of lock-macros; fails below 90 %
+#
+# Needs cargo-llvm-cov. The tools of LLVM that it runs are installed where they are missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 export CARGO_TARGET_DIR="$build/coverage"
+
+# They have to be of the compiler's LLVM. conda-forge has them also for a Rust that is not from rustup.
+if [ -z "${LLVM_COV:-}" ] && [ ! -x "$(rustc --print target-libdir)/../bin/llvm-cov" ]; then
+    llvm="$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
+    tools="$build/tools/llvm-$llvm"
+    if [ -x "$tools/bin/llvm-cov" ] ||
+        micromamba create --quiet --yes --prefix "$tools" --override-channels -c conda-forge "llvm-tools=$llvm" &>/dev/null; then
+        export LLVM_COV="$tools/bin/llvm-cov" LLVM_PROFDATA="$tools/bin/llvm-profdata"
+    else
+        rustup component add llvm-tools
+    fi
+fi
+
+if [ "${1:-}" = --short ]; then
+    exec cargo llvm-cov --locked -p lock-macros --lib --ignore-filename-regex '/tests\.rs' --fail-under-lines 90 -- --quiet
+fi
+
 settings="$(cargo llvm-cov show-env --sh)"
 eval "$settings"
 # The tests start hundreds of processes. They share a few files.
