@@ -16,7 +16,8 @@ if [ -z "${LLVM_COV:-}" ] && [ ! -x "$(rustc --print target-libdir)/../bin/llvm-
     llvm="$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
     tools="$build/tools/llvm-$llvm"
     if [ -x "$tools/bin/llvm-cov" ] ||
-        micromamba create --quiet --yes --prefix "$tools" --override-channels -c conda-forge "llvm-tools=$llvm" &>/dev/null; then
+        { command -v micromamba >/dev/null &&
+            micromamba create --quiet --yes --prefix "$tools" --override-channels -c conda-forge "llvm-tools=$llvm"; }; then
         export LLVM_COV="$tools/bin/llvm-cov" LLVM_PROFDATA="$tools/bin/llvm-profdata"
     else
         rustup component add llvm-tools
@@ -24,7 +25,7 @@ if [ -z "${LLVM_COV:-}" ] && [ ! -x "$(rustc --print target-libdir)/../bin/llvm-
 fi
 
 if [ "${1:-}" = --short ]; then
-    exec cargo llvm-cov --locked -p lock-macros --lib --ignore-filename-regex '/tests\.rs' --fail-under-lines 90 -- --quiet
+    exec cargo llvm-cov --locked -p lock-macros --lib --ignore-filename-regex '/tests\.rs' --fail-under-lines 90 "${@:2}" -- --quiet
 fi
 
 settings="$(cargo llvm-cov show-env --sh)"
