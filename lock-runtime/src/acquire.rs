@@ -191,7 +191,7 @@ impl Acquisition<'_> {
                 positions.took_over().for_each(|lease| note_max_hold(&lease));
                 let made = positions.first_attempt();
                 if made.is_none() && !comes_back {
-                    self.take_token()?;
+                    self.lease.take_or_change_token().map_err(|cause| self.unavailable(cause))?;
                 }
                 Ok(made)
             }
@@ -200,21 +200,10 @@ impl Acquisition<'_> {
         }
     }
 
-    /// It asks for itself. If a release has asked for it in vain, its first token is being cleaned up.
-    fn take_token(&self) -> Result<(), LockError> {
-        if !self.lease.take_token() {
-            let another = self.lease.with_another_token().map_err(|cause| self.unavailable(cause))?;
-            self.lease.adopt(Arc::new(another));
-        }
-        Ok(())
-    }
-
     /// Takes the attempt that the release before it has made.
     fn take_first_attempt(&mut self, made: Made) -> Option<AttemptEnd> {
         let Made { lease, asked, attempt, unanswered } = made;
-        if !Arc::ptr_eq(&lease, self.lease.state()) {
-            self.lease.adopt(lease);
-        }
+        self.lease.adopt(lease);
         self.unanswered = unanswered;
         match attempt {
             Attempt::Granted { fence } if self.lease.grant(asked, fence) => Some(AttemptEnd::Granted),

@@ -28,6 +28,7 @@ use crate::util::{OneOrMany, lock};
 mod holds;
 mod loss;
 mod times;
+mod tokens;
 
 pub(crate) use loss::Loss;
 pub(crate) use times::Stage;
@@ -100,32 +101,6 @@ impl LeaseState {
         Self::new(site, claim, token, false)
     }
 
-    /// Whether its first token is still unused, and is the asker's from now on. A waiter and the release before it may both want
-    /// to ask. They must not share a token: the clean-up of the one would delete the key of the other.
-    pub(crate) fn take_token(&self) -> bool {
-        !self.is_token_taken.swap(true, Ordering::AcqRel)
-    }
-
-    /// The same lease with a new token, not granted yet.
-    pub(crate) fn with_another_token(&self) -> Result<Self, StoreError> {
-        Ok(self.with_token(self.token.another()?))
-    }
-
-    /// The same with its first token, whatever it has adopted since.
-    pub(crate) fn with_first_token(&self) -> Self {
-        self.with_token(self.token.clone())
-    }
-
-    fn with_token(&self, token: Token) -> Self {
-        let claim = Claim { token: token.shared(), ..self.claim.clone() };
-        Self::new(self.site, claim, token, self.is_remote)
-    }
-
-    /// From now on it has the token of that lease. Once, and before its caller has asked.
-    pub(crate) fn adopt(&self, lease: Arc<Self>) {
-        self.adopted.get_or_init(|| lease);
-    }
-
     // ---- what it is ----
 
     pub(crate) fn site(&self) -> CallSite {
@@ -134,11 +109,6 @@ impl LeaseState {
 
     pub(crate) fn claim(&self) -> &Claim {
         self.adopted.get().map_or(&self.claim, |lease| &lease.claim)
-    }
-
-    /// The claim with its first token.
-    pub(crate) fn first_claim(&self) -> &Claim {
-        &self.claim
     }
 
     pub(crate) fn ttl(&self) -> Duration {
@@ -534,6 +504,14 @@ mod tests {
         assert_eq!(wanted.claim().token, asked.claim().token);
         assert_eq!(wanted.token().as_str(), asked.token().as_str());
         assert_eq!([&wanted.first_claim().token, &wanted.with_first_token().claim().token], [&first; 2]);
+    }
+
+    /// Promise 5: memory does not grow with the number of hand-overs.
+    #[test]
+    fn one_that_was_asked_for_with_its_own_token_is_freed() {
+        let wanted = Arc::new(lease());
+        wanted.adopt(Arc::clone(&wanted));
+        assert_eq!(Arc::strong_count(&wanted), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,7 +19,7 @@ use crate::queue::{FirstAttempt, Made};
 
 /// A caller that is asked for, and what it is answered. Dropped before that is taken, it undoes what was sent.
 pub(crate) struct Successor {
-    /// Is asked for with its first token. It may be the caller's own lease, and adopt another one at any time.
+    /// Only its first token is ours. It may be the caller's own lease, whose `claim()` changes when the caller asks for itself.
     lease: LeaseRef,
     give_up: Option<Instant>,
     unanswered: Unanswered,

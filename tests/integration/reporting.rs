@@ -3,12 +3,14 @@
 //! Promise 4, where a test names no other.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
 use metrics_util::CompositeKey;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tests::events::Recorder;
+use tests::poll::poll_once;
 use tests::stores::patient;
 use tracing::Level;
 
@@ -86,7 +88,8 @@ async fn a_span_covers_the_wait_too() {
     assert!(events.spans().iter().all(|span| span.closed));
 }
 
-/// A call that was waiting is given the lock by the release before it, with another token than it would have had.
+/// A call that was waiting is given the lock by the release before it, and keeps its token. It has another one if that release is
+/// dropped on its way.
 #[tokio::test]
 async fn a_span_has_the_token_that_the_key_carries() {
     #[redis_lock(key = "order:<id>", ttl = "10s", wait = "60s", manager = locks, lease = lock)]
@@ -94,17 +97,24 @@ async fn a_span_has_the_token_that_the_key_carries() {
         tracing::info!("in the body");
         Ok(lock.token().to_owned())
     }
-    let (events, _installed) = Recorder::install();
     let server = tests::server::RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let held = locks.lock("order:7", Duration::from_secs(60)).acquire().await.unwrap();
-    let release = async {
-        tokio::task::yield_now().await;
-        held.release().await;
-    };
-    let (token, ()) = tokio::join!(waits(&locks, 7), release);
-    let inside = events.wait_for(|event| event.message == "in the body").await;
-    assert_eq!(inside.span().expect("inside").fields["token"], token.unwrap());
+    for is_dropped in [false, true] {
+        let (events, _installed) = Recorder::install();
+        let held = locks.lock("order:7", Duration::from_secs(60)).acquire().await.unwrap();
+        let mut call = pin!(waits(&locks, 7));
+        assert!(poll_once(call.as_mut()).is_pending());
+        let waited_with = events.spans().remove(0).fields["token"].clone();
+        if is_dropped {
+            assert!(poll_once(pin!(held.release())).is_pending());
+        } else {
+            held.release().await;
+        }
+        let token = call.await.unwrap();
+        assert_eq!(token != waited_with, is_dropped);
+        let inside = events.wait_for(|event| event.message == "in the body").await;
+        assert_eq!(inside.span().expect("inside").fields["token"], token);
+    }
 }
 
 /// A mistake is wrong at each call: it is counted each time, and said at once and then once a minute.

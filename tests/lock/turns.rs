@@ -214,9 +214,9 @@ async fn a_grant_lasts_as_long_as_its_waiter_believes() {
         let monitor = Monitor::attach(&two.server);
         release(held).await;
         let seen = monitor.settled().await;
-        let last_of = |verb| seen.iter().find(|command| command.is(verb)).unwrap().args.last().unwrap();
-        let granted: u64 = last_of("PUBLISH").split(' ').next().unwrap().parse().unwrap();
-        assert_eq!(last_of("SET").parse::<u64>().unwrap() - granted, lasts);
+        let last_argument = |verb| seen.iter().find(|command| command.is(verb)).unwrap().args.last().unwrap();
+        let granted: u64 = last_argument("PUBLISH").split(' ').next().unwrap().parse().unwrap();
+        assert_eq!(last_argument("SET").parse::<u64>().unwrap() - granted, lasts);
         two.proxies[1].pass();
         waiter.await.unwrap().unwrap().release().await;
     }

@@ -20,9 +20,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::clock::Moment;
 use crate::util::lock;
 
-/// How long a lock is granted to one that was not heard of for a moment. One that has stopped costs the others a second at most,
-/// and they need some of that to notice.
+/// How long a lock is granted to one that was not heard of for a moment. A waiter that has stopped may cost a second. The rest of
+/// that is for the next one to ask.
 pub(crate) const SHORT: Duration = Duration::from_millis(900);
+const _: () =
+    assert!(SHORT.as_millis() <= 1_000, "`turn.lua` grants no more, so a waiter would believe too long");
 /// A holder that knows of the queue hands the lock on. If it is free nevertheless, that is to let those in who do not queue.
 pub(crate) const FREE_FOR: Duration = Duration::from_millis(10);
 /// What a release has published may come so much later than the news that it has changed the key.

@@ -19,7 +19,7 @@ static KEYS: RwLock<BTreeMap<Id, &[Key]>> = RwLock::new(BTreeMap::new());
 static METADATA: Metadata<'static> = Metadata::new("lock_runtime", Level::INFO, Some(module_path!()));
 
 thread_local! {
-    /// Those that this thread has used. Threads that only read [`KEYS`] still take its lock from each other's caches.
+    /// Those that this thread has used. Even a read of [`KEYS`] writes to its lock, which is slow from several processors.
     static USED: RefCell<BTreeMap<Id, &'static [Key]>> = const { RefCell::new(BTreeMap::new()) };
 }
 

@@ -360,7 +360,7 @@ async fn a_grant_that_nobody_takes_is_handed_on() {
         three.is_clean().await;
         took
     };
-    // By itself the grant would end after a second.
+    // By itself the grant would end after 0.9 s.
     takes_at_most(Duration::from_millis(500), from_release_to_grant).await;
 }
 
@@ -419,8 +419,8 @@ async fn a_grant_that_is_heard_of_late_is_not_lost_soon() {
     two.hears(0).await;
     two.proxies[1].replies(Flow::Hold);
     release(held).await;
-    // Most of the second for which it is granted. Later it would ask again, and get the lock as well.
-    tokio::time::sleep(Duration::from_millis(930)).await;
+    // Most of the 0.9 s for which it is granted. Later it would ask again, and get the lock as well.
+    tokio::time::sleep(Duration::from_millis(830)).await;
     two.proxies[1].pass();
     let guard = waiter.await.unwrap().unwrap();
     eventually("it has its ttl", PATIENCE, async || guard.remaining() > TTL / 2 || guard.is_lost()).await;
