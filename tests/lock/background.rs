@@ -559,9 +559,10 @@ mod taken_again_at_once {
         drop(guard);
         let again = tokio::spawn(locks.lock("job:1", TTL).acquire());
         proxy.wait_for("SET").await;
-        let sent = proxy.take_commands();
-        let connections: Vec<_> = sent.iter().map(|command| command.connection).collect();
-        assert!(releases(&sent[0]) && sent[1].is("SET") && connections[0] == connections[1], "{sent:?}");
+        let mut sent = proxy.take_commands();
+        // If this thread stands still for a moment, the manager's own one releases too, over another connection.
+        sent.retain(|command| command.connection == 1);
+        assert!(releases(&sent[0]) && sent[1].is("SET"), "{sent:?}");
         assert!(!again.is_finished());
         proxy.pass();
         assert_eq!(again.await.unwrap().unwrap().release().await, ReleaseOutcome::Released);

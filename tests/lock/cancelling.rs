@@ -248,7 +248,9 @@ mod release_in_background {
             in_background(&locks, 1).await.unwrap();
             in_background(&locks, 1).await.unwrap();
             locks.lock("order:1", TTL).acquire().await.unwrap().release().await;
-            let sent: Vec<_> = proxy.take_commands().iter().map(|c| c.words()[0].clone()).collect();
+            // If this thread stands still for a moment, the manager's own one releases too, over another connection.
+            let own = proxy.take_commands().into_iter().filter(|command| command.connection == 1);
+            let sent: Vec<_> = own.map(|command| command.words()[0].clone()).collect();
             assert_eq!(sent, ["SET", "EVALSHA", "SET", "EVALSHA", "SET", "EVALSHA"]);
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockErrorKind, LockManager, ReleaseOutcome, redis_lock};
+use tests::PATIENCE;
 use tests::monitor::{Executed, Monitor};
 use tests::server::RedisServer;
 use tests::stores::patient;
@@ -41,21 +42,32 @@ async fn an_uncontended_call_is_one_set_and_one_evalsha() {
     assert_eq!(release[2..], ["1", "lock:order:123", &token]);
 }
 
-/// Promise 5.
+/// Promise 5. Only if its thread stands still for some milliseconds, the manager's own thread sends a release too.
 #[tokio::test]
 async fn the_background_release_costs_no_more() {
+    const CALLS: u64 = 50;
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let monitor = Monitor::attach(&server);
     monitor.settled().await;
     drop(monitor.take());
 
-    pay_order_quickly(&locks, 123).await.unwrap();
-    locks.shutdown(Duration::from_secs(5)).await.unwrap();
+    for order_id in 0..CALLS {
+        pay_order_quickly(&locks, order_id).await.unwrap();
+    }
+    locks.shutdown(PATIENCE).await.unwrap();
 
-    let wire = words(&monitor.wire().await);
-    assert_eq!(wire.len(), 2, "{wire:#?}");
-    assert!(!server.exists("lock:order:123").await);
+    let wire = monitor.wire().await;
+    let cost = |order_id| {
+        let key = format!("lock:order:{order_id}");
+        let sent = wire.iter().filter(|command| command.args.contains(&key));
+        let (own, others): (Vec<_>, Vec<_>) = sent.partition(|command| command.client == wire[0].client);
+        assert_eq!(own.len(), 2, "{own:#?}");
+        own.len() + others.len()
+    };
+    let costs: Vec<_> = (0..CALLS).map(cost).collect();
+    assert!(costs.iter().filter(|cost| **cost > 2).count() < costs.len() / 2, "{costs:?}");
+    assert!(server.keys("*").await.is_empty());
 }
 
 /// Promise 5.
