@@ -245,7 +245,7 @@ impl<'a> PlaceholderReader<'a> {
                 let place = self.place()?;
                 quote_spanned!(span=> &#place)
             }
-            _ if is_word("true") || is_word("false") => ident(self.name()?, span).into_token_stream(),
+            _ if is_word("true") || is_word("false") => Ident::new(self.name()?, span).into_token_stream(),
             _ => self.place()?,
         };
         self.depth -= 1;
@@ -372,9 +372,9 @@ const HOLDS_A_LITERAL: &str =
 
 /// A name, with the `r#` that it needs.
 fn ident(name: &str, span: Span) -> Ident {
-    const KEYWORDS: &str = " abstract as async await become box break const continue do dyn else enum extern final fn \
-         for gen if impl in let loop macro match mod move mut override priv pub ref return static struct trait try type \
-         typeof unsafe unsized use virtual where while yield ";
+    const KEYWORDS: &str = " abstract as async await become box break const continue do dyn else enum extern false final \
+         fn for gen if impl in let loop macro match mod move mut override priv pub ref return static struct trait true try \
+         type typeof unsafe unsized use virtual where while yield ";
     if KEYWORDS.contains(&format!(" {name} ")) { Ident::new_raw(name, span) } else { Ident::new(name, span) }
 }
 

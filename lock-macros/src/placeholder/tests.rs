@@ -50,6 +50,23 @@ fn placeholders_are_expressions() {
     }
 }
 
+/// Promise 6: a keyword is refused in our words, or gets its `r#`. The list is that of the Rust reference.
+#[test]
+fn no_keyword_becomes_code_that_cannot_be_parsed() {
+    let keywords = "_ as async await break const continue crate dyn else enum extern false fn for if impl in let loop match mod \
+        move mut pub ref return self Self static struct super trait true type unsafe use where while abstract become box do \
+        final gen macro override priv try typeof unsized virtual yield";
+    for keyword in keywords.split(' ') {
+        for shape in ["$", "a.$", "a.r#$", "a.$()", "m::$", "$::A", "a[$]", "a.b(&$)"] {
+            let inside = shape.replace('$', keyword);
+            if let Ok(Placeholder { value, .. }) = parse(&inside) {
+                assert!(syn::parse2::<syn::Expr>(value.clone()).is_ok(), "{inside}: {value}");
+            }
+        }
+    }
+    assert_eq!(placeholder("a.true").value.to_string().replace(' ', ""), "a.r#true");
+}
+
 #[test]
 fn format_specs() {
     for (inside, text, spec) in [
