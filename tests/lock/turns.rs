@@ -3,6 +3,7 @@
 mod cluster;
 mod expiry;
 mod faults;
+mod modes;
 mod releasing;
 
 use std::cell::Cell;
@@ -127,13 +128,13 @@ async fn a_hand_off_costs_one_release_and_one_claim() {
     two.is_clean().await;
 }
 
-/// Promise 10: each process has one hold a round, whatever the number of its callers, for two commands.
+/// Promise 10: processes are served in order, and each has at most five holds in a row while others wait.
 #[tokio::test]
 async fn take_turns() {
     let three = Processes::<3>::start().await;
     let held = three.held().await;
     let mut callers = tokio::task::JoinSet::new();
-    for (process, waiters) in [(0, 3), (1, 1), (2, 5)] {
+    for (process, waiters) in [(0, 3), (1, 1), (2, 8)] {
         for waiter in 0..waiters {
             let taking = if process > 0 && waiter == 0 {
                 three.waiter(process).await
@@ -155,7 +156,9 @@ async fn take_turns() {
         order.push(process);
         release(guard).await;
     }
-    assert_eq!(order, [1, 2, 0, 2, 0, 2, 0, 2, 2]);
+    let runs: Vec<_> = order.chunk_by(|one, next| one == next).collect();
+    assert_eq!([runs[0][0], runs[1][0], runs[2][0]], [1, 2, 0]);
+    assert!(runs[..runs.len() - 1].iter().all(|run| run.len() <= 5), "{order:?}");
     let turns: usize = three.turns().iter().sum();
     // Five times a second the lock is left free for a moment, and its waiters ask.
     let left_free = usize::try_from(began.elapsed().as_millis() / 200).unwrap() + 1;
@@ -187,18 +190,16 @@ async fn a_reservation_does_not_start_the_body() {
 /// Promise 10: a stalled waiter costs at most a second, even if its queue entry names a longer time.
 #[tokio::test]
 async fn a_reservation_lasts_at_most_a_second() {
-    for (ttl, is_older, lasts) in
-        [(TTL, false, 900), (Duration::from_millis(700), false, 700), (TTL, true, 1_000)]
-    {
+    for (is_older, lasts) in [(false, 900), (true, 1_000)] {
         let two = Processes::<2>::patient().await;
         let held = two.held().await;
-        let waiter = tokio::spawn(two.locks[1].lock("order:1", ttl).wait(PATIENCE).acquire());
-        two.queued(1).await;
+        let waiter = two.waiter(1).await;
         two.hears(0).await;
         two.proxies[1].requests(Flow::Hold);
         if is_older {
             let entry: String = two.server.call(&["LINDEX", QUEUE, "0"]).await;
-            two.server.call::<()>(&["LSET", QUEUE, "0", &entry.replace(" 900 ", " 30000 ")]).await;
+            let parts: Vec<_> = entry.split(' ').collect();
+            two.server.call::<()>(&["LSET", QUEUE, "0", &format!("{} 30000 {}", parts[0], parts[2])]).await;
         }
         let monitor = Monitor::attach(&two.server);
         release(held).await;
@@ -206,7 +207,9 @@ async fn a_reservation_lasts_at_most_a_second() {
         let reserves = |command: &&Executed| command.is("SET") && command.args[1] == KEY;
         assert_eq!(seen.iter().find(reserves).unwrap().args[3..], ["PX", &lasts.to_string()]);
         // A waiter of format 2 takes a lease from any timestamp that is not older than its last reply.
-        let message = &seen.iter().find(|command| command.is("PUBLISH")).unwrap().args[2];
+        let message =
+            &seen.iter().find(|command| command.is("PUBLISH") && !command.args[2].is_empty()).unwrap().args
+                [2];
         assert!(message.starts_with("0 "), "{message}");
         two.proxies[1].pass();
         waiter.await.unwrap().unwrap().release().await;
@@ -500,7 +503,8 @@ async fn an_outsider_slows_down_no_other_lock() {
         guard = waiter.await.unwrap().unwrap();
     }
     let sent = monitor.settled().await;
-    let left_free = sent.iter().filter(|command| command.is("DEL") && command.args[1] == KEY).count();
+    let left_free =
+        sent.iter().filter(|command| command.is("PUBLISH") && command.args[2].starts_with("free ")).count();
     let most = usize::try_from(began.elapsed().as_millis() / 200).unwrap() + 1;
     assert!(left_free <= most, "it was left free after {left_free} of {holds} holds");
 }

@@ -146,8 +146,12 @@ impl Backend for MemoryBackend {
                 let expires_in = Some(retry_at.saturating_duration_since(now));
                 let holder =
                     table.get(&claim.keys[key], now).and_then(|holders| holders.exclusive_holder(now));
-                let watch =
-                    Watch { expires_in, holder: holder.map(Box::new), changed: Some(Box::pin(released)) };
+                let watch = Watch {
+                    expires_in,
+                    holder: holder.map(Box::new),
+                    changed: Some(Box::pin(released)),
+                    is_queued: false,
+                };
                 return Ok(AcquireReply::Held { key, watch });
             }
             let fence = claim.fence.map(|expiry| table.next_fence(&claim.keys[0], expiry, now));

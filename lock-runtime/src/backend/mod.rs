@@ -104,6 +104,8 @@ pub(crate) struct Watch {
     pub(crate) holder: Option<Box<Holder>>,
     /// Completes when the key changes or notifications stop. `None` if the backend sends no notifications.
     pub(crate) changed: Option<BoxFuture<'static, ()>>,
+    /// The caller is in the backend's queue, so `changed` alone says when to retry.
+    pub(crate) is_queued: bool,
 }
 
 impl Watch {
@@ -166,14 +168,13 @@ impl Released {
     }
 }
 
-/// The callers to which a backend can hand off a lock atomically with its release.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HandsOver {
-    ToNone,
-    /// To the next caller of the same process.
-    WithinProcess,
-    /// To the first waiter in the cross-process queue.
-    AmongProcesses,
+/// What a backend offers to the waiters for a claim.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Queueing {
+    /// The backend queues the waiters of all processes.
+    pub(crate) has_queue: bool,
+    /// [`Backend::hand_over`] can be used.
+    pub(crate) hands_over: bool,
 }
 
 /// The reply to a hand-off: a release combined with the next caller's first attempt.
@@ -265,9 +266,9 @@ pub(crate) trait Backend: Any + Send + Sync {
         None
     }
 
-    /// Returns whether [`hand_over`](Self::hand_over) can be used for this single-key claim.
-    fn hands_over(&self, _claim: &Claim) -> HandsOver {
-        HandsOver::ToNone
+    /// Returns what the backend currently offers to the waiters for this claim.
+    fn queueing(&self, _claim: &Claim) -> Queueing {
+        Queueing::default()
     }
 
     /// Releases a claim and atomically requests the next one, so that the lock is never free in between. `unanswered`

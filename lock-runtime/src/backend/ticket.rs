@@ -4,8 +4,9 @@
 //! notification only wakes the caller, which then *claims* the lock with an ordinary request. So a lease always comes
 //! from the reply to the holder's own request, and a lost, late or forged notification cannot affect safety.
 //!
-//! Other clients can free the lock without checking the queue, so key changes wake the caller too. Those retries are
-//! rate limited, because a contended key changes at every hand-off.
+//! A lock can also become free without a notification: it expires, or another client releases it. The first two
+//! waiters, the *standbys*, retry when that may have happened. The others retry only if their turn is long overdue, so
+//! the cost of an acquisition does not grow with the queue.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,34 +15,30 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use crate::types::clock::Moment;
 use crate::types::util::lock;
 
-/// How long a reservation lasts. A stalled waiter may delay the next one by a second, including that waiter's
-/// request.
-const RESERVATION: Duration = Duration::from_millis(900);
 /// How long a lock is deliberately left free for clients that do not queue.
 pub(crate) const FREE_FOR: Duration = Duration::from_millis(10);
-/// How much later a release's message may arrive than the invalidation of its key.
-const MESSAGE_LAG: Duration = Duration::from_millis(1);
-/// The extra delay for each position in the queue. Later waiters retry too, because all earlier ones may have
-/// stalled.
+/// How much later a release's message may arrive than the invalidation of its key. Redis also deletes a key only
+/// after its expiry time, not at it.
+const LAG: Duration = Duration::from_millis(1);
+/// The number of standbys, as in `queue.lua`.
+const STANDBYS: u32 = 2;
+/// The extra delay for each position in the queue, so that waiters retry in order.
 const STEP: Duration = Duration::from_millis(15);
 const LONGEST_STEPS: Duration = Duration::from_millis(500);
-/// The average interval between retries.
+/// A waiter behind the standbys retries this long after a change, plus a step for each position. That matters only if
+/// both standbys have stalled.
+const OVERDUE: Duration = Duration::from_millis(900);
+const OVERDUE_STEP: Duration = Duration::from_millis(100);
+/// The average interval between retries after key changes.
 const INTERVAL: Duration = Duration::from_millis(55);
 /// How much unused retry time a waiter can save up.
 const ARREARS: Duration = Duration::from_millis(110);
 /// How long a position is kept for the next caller of the same process.
 const KEPT: Duration = Duration::from_millis(10);
-
-/// Returns the length of a reservation for a lock with this ttl. A claim never shortens an expiry, so it is at most
-/// the ttl.
-pub(crate) fn reservation_for(ttl: Duration) -> Duration {
-    RESERVATION.min(ttl)
-}
 
 /// A waiter's position, as reported by the backend.
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +46,30 @@ pub(crate) struct Rank {
     /// How many processes are ahead.
     pub(crate) before: u32,
     pub(crate) holder_knows: HolderKnows,
+    /// When the key expires.
+    pub(crate) expires_at: Option<Instant>,
+}
+
+impl Rank {
+    fn steps(self) -> Duration {
+        (STEP * self.before).min(LONGEST_STEPS)
+    }
+
+    fn retry_at_expiry(self) -> Option<Instant> {
+        self.expires_at?.checked_add(LAG + self.steps())
+    }
+
+    /// Returns when to retry after a key change at `now`, but not before `earliest` unless the key expires.
+    fn retry_after_change(self, now: Instant, earliest: Instant) -> Instant {
+        let pause = match self.holder_knows {
+            HolderKnows::No => self.steps(),
+            _ if self.before >= STANDBYS => return now + OVERDUE + OVERDUE_STEP * self.before,
+            HolderKnows::Soon => LAG + self.steps(),
+            HolderKnows::Yes => FREE_FOR + self.steps(),
+        };
+        let at = earliest.max(now + pause);
+        self.retry_at_expiry().map_or(at, |expiry| expiry.min(at))
+    }
 }
 
 /// Whether the holder knows that the lock has waiters.
@@ -63,15 +84,13 @@ pub(crate) enum HolderKnows {
 pub(crate) struct Ticket {
     token: Arc<str>,
     state: Mutex<TicketState>,
-    reserved: Notify,
-    /// Signals the first waiter that the lock has been left free briefly.
-    free: Notify,
+    notified: Notify,
 }
 
 #[derive(Default)]
 struct TicketState {
     /// A request to join the queue has no reply yet, and may have been executed.
-    is_asked: bool,
+    is_in_flight: bool,
     /// The position in the latest reply. `None` if the caller is not queued.
     rank: Option<Rank>,
     /// The latency of that reply.
@@ -79,8 +98,10 @@ struct TicketState {
     /// Set while a reservation is unclaimed: since when the lock has been held without a break, in ms of the server
     /// clock.
     reserved_since: Option<u64>,
-    /// The earliest time of the next retry.
-    next_look: Option<Instant>,
+    /// When the backend has told the caller to retry, since its last request.
+    retry_at: Option<Instant>,
+    /// The earliest time of the next retry after a key change.
+    rate_limit: Option<Instant>,
 }
 
 /// The key change notifications of one waiter.
@@ -110,12 +131,7 @@ impl News {
 
 impl Ticket {
     pub(crate) fn new(token: &Arc<str>) -> Self {
-        Self {
-            token: Arc::clone(token),
-            state: Mutex::default(),
-            reserved: Notify::new(),
-            free: Notify::new(),
-        }
+        Self { token: Arc::clone(token), state: Mutex::default(), notified: Notify::new() }
     }
 
     pub(crate) fn token(&self) -> &Arc<str> {
@@ -123,23 +139,23 @@ impl Ticket {
     }
 
     /// Records that a request to join the queue is in flight (`true`) or was rejected (`false`).
-    pub(crate) fn note_request(&self, is_asked: bool) {
-        self.state().is_asked = is_asked;
+    pub(crate) fn note_request(&self, is_in_flight: bool) {
+        let mut state = self.state();
+        (state.is_in_flight, state.retry_at) = (is_in_flight, None);
     }
 
-    /// Records the position from a request that was sent at `asked` or later.
-    pub(crate) fn note_rank(&self, rank: Rank, asked: Moment) {
+    /// Records the position in a reply.
+    pub(crate) fn note_rank(&self, rank: Rank, round_trip: Duration) {
         let (now, mut state) = (Instant::now(), self.state());
         let arrears = now.checked_sub(ARREARS).unwrap_or(now);
-        state.next_look = Some(state.next_look.map_or(arrears, |next| next.max(arrears)) + INTERVAL);
-        (state.rank, state.is_asked) = (Some(rank), false);
-        state.round_trip = now.saturating_duration_since(asked.instant());
+        state.rate_limit = Some(state.rate_limit.map_or(arrears, |next| next.max(arrears)) + INTERVAL);
+        (state.rank, state.is_in_flight, state.round_trip) = (Some(rank), false, round_trip);
     }
 
     /// Returns `true` if the caller is not queued and cannot get a reservation.
     pub(crate) fn is_over(&self) -> bool {
         let state = self.state();
-        state.rank.is_none() && !state.is_asked
+        state.rank.is_none() && !state.is_in_flight
     }
 
     /// Records that the caller has left the queue.
@@ -150,12 +166,20 @@ impl Ticket {
     /// Wakes the caller to claim the lock, which has been held without a break `since` this server time.
     pub(crate) fn reserve(&self, since: u64) {
         self.state().reserved_since = Some(since);
-        self.reserved.notify_one();
+        self.notified.notify_one();
+    }
+
+    /// Tells a standby to retry after `delay`, and to ignore key changes until then.
+    pub(crate) fn retry_in(&self, delay: Duration) {
+        self.state().retry_at = Instant::now().checked_add(delay);
+        self.notified.notify_one();
     }
 
     /// Tells the first waiter that the lock has been left free for clients that do not queue.
     pub(crate) fn note_free(&self) {
-        self.free.notify_one();
+        // Timed so that the request arrives as the free period ends, not a round trip later.
+        let round_trip = self.state().round_trip;
+        self.retry_in(FREE_FOR.saturating_sub(round_trip));
     }
 
     /// Takes the time that was passed to [`reserve`](Self::reserve), for the claim.
@@ -164,43 +188,38 @@ impl Ticket {
     }
 
     /// Waits until the lock is reserved for the caller, or until another attempt may succeed.
-    pub(crate) async fn worth_asking(&self, news: &News) {
-        let is_urgent = || news.is_urgent.load(Ordering::Acquire);
-        let changed = async {
-            news.any().await;
-            let until = self.next_look();
-            while !is_urgent() && timeout_at(until, news.any()).await.is_ok() {}
-        };
-        let worth_a_look = async {
-            // Leaving the lock free changes the key too, and that must not cut the free period short.
-            if let Either::Left(_) = select(pin!(self.free.notified()), pin!(changed)).await {
-                // Timed so that the request arrives as the free period ends, not a round trip later.
-                let round_trip = self.state().round_trip;
-                sleep(FREE_FOR.saturating_sub(round_trip)).await;
+    pub(crate) async fn ready(&self, news: &News) {
+        let mut changed_at = None;
+        loop {
+            let until = {
+                let state = self.state();
+                let Some(rank) = state.rank else { return };
+                if state.reserved_since.is_some() || news.is_urgent.load(Ordering::Acquire) {
+                    return;
+                }
+                let after_change = |at| rank.retry_after_change(at, state.rate_limit.unwrap_or(at));
+                state.retry_at.or(changed_at.map(after_change)).or(rank.retry_at_expiry())
+            };
+            let (notified, changed) = (pin!(self.notified.notified()), pin!(news.any()));
+            let event = match until {
+                None => select(notified, changed).await,
+                Some(until) => match timeout_at(until, select(notified, changed)).await {
+                    Ok(event) => event,
+                    Err(_) => return,
+                },
+            };
+            if let Either::Right(_) = event {
+                changed_at.get_or_insert_with(Instant::now);
             }
-        };
-        select(pin!(worth_a_look), pin!(self.reserved.notified())).await;
-    }
-
-    /// Returns when to retry after a key change.
-    fn next_look(&self) -> Instant {
-        let (now, state) = (Instant::now(), self.state());
-        let Some(rank) = state.rank else { return now };
-        let behind = (STEP * rank.before).min(LONGEST_STEPS);
-        let pause = match rank.holder_knows {
-            HolderKnows::No => behind,
-            HolderKnows::Soon => MESSAGE_LAG,
-            HolderKnows::Yes => FREE_FOR + behind,
-        };
-        state.next_look.map_or(now, |next| next.max(now)).max(now + pause)
+        }
     }
 
     /// Waits as long as the next caller may take over the position, or until the lock is reserved for this ticket.
     pub(crate) async fn taken_over(&self) {
-        let reserved = self.reserved.notified();
-        if self.state().reserved_since.is_none() {
-            drop(timeout_at(Instant::now() + KEPT, reserved).await);
-        }
+        let until = Instant::now() + KEPT;
+        while self.state().reserved_since.is_none()
+            && timeout_at(until, self.notified.notified()).await.is_ok()
+        {}
     }
 
     fn state(&self) -> MutexGuard<'_, TicketState> {
@@ -210,8 +229,6 @@ impl Ticket {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::advance;
-
     use super::*;
 
     fn ticket() -> Ticket {
@@ -219,17 +236,17 @@ mod tests {
     }
 
     fn rank() -> Rank {
-        Rank { before: 0, holder_knows: HolderKnows::Yes }
+        Rank { before: 0, holder_knows: HolderKnows::Yes, expires_at: None }
     }
 
     fn note_rank(ticket: &Ticket, rank: Rank) {
-        ticket.note_rank(rank, Instant::now().into());
+        ticket.note_rank(rank, Duration::ZERO);
     }
 
     /// Returns how long the waiter sleeps before its next attempt.
     async fn waits(ticket: &Ticket, news: &News) -> Duration {
         let began = Instant::now();
-        ticket.worth_asking(news).await;
+        ticket.ready(news).await;
         began.elapsed()
     }
 
@@ -265,9 +282,12 @@ mod tests {
         note_rank(&ticket, Rank { holder_knows: HolderKnows::No, ..rank() });
         news.notify();
         assert_eq!(waits(&ticket, &news).await, Duration::ZERO, "the first, and the holder is in no queue");
+        note_rank(&ticket, Rank { before: 1, ..rank() });
+        news.notify();
+        assert_eq!(waits(&ticket, &news).await, FREE_FOR + STEP);
         note_rank(&ticket, Rank { before: 2, ..rank() });
         news.notify();
-        assert_eq!(waits(&ticket, &news).await, FREE_FOR + STEP * 2);
+        assert_eq!(waits(&ticket, &news).await, OVERDUE + OVERDUE_STEP * 2);
         news.notify_urgently();
         assert_eq!(waits(&ticket, &news).await, Duration::ZERO);
         ticket.reserve(7);
@@ -280,12 +300,19 @@ mod tests {
         note_rank(&ticket, Rank { before: 48, ..rank() });
         ticket.note_free();
         assert_eq!(waits(&ticket, &News::default()).await, FREE_FOR);
-        let asked = Instant::now();
         let round_trip = Duration::from_millis(7);
-        advance(round_trip).await;
-        ticket.note_rank(rank(), asked.into());
+        ticket.note_rank(rank(), round_trip);
         ticket.note_free();
         assert_eq!(waits(&ticket, &News::default()).await, FREE_FOR.saturating_sub(round_trip));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiters_retry_in_queue_order_after_expiry() {
+        for (before, after) in [(0, 501), (1, 516), (1_000, 1_001)] {
+            let (ticket, expires_at) = (ticket(), Some(Instant::now() + Duration::from_millis(500)));
+            note_rank(&ticket, Rank { before, expires_at, ..rank() });
+            assert_eq!(waits(&ticket, &News::default()).await.as_millis(), after);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -304,7 +331,7 @@ mod tests {
         ticket.taken_over().await;
         assert_eq!(began.elapsed(), KEPT);
         ticket.reserve(7);
-        ticket.worth_asking(&News::default()).await;
+        ticket.ready(&News::default()).await;
         ticket.taken_over().await;
         assert_eq!(began.elapsed(), KEPT);
     }

@@ -24,7 +24,7 @@ use super::registry::{Activity, Entry};
 use super::release::Release;
 use super::renew::Renewal;
 use super::{Permit, Shared};
-use crate::backend::{AcquireOptions, HandsOver, InDoubt, Queues, Watch};
+use crate::backend::{AcquireOptions, InDoubt, Queues, Watch};
 use crate::observe::{self, Acquired};
 use crate::queue::{Arrival, Fairness, Rejection, Wait};
 use crate::types::error::{KeptKey, LockError, LockName, StoreError, StoreErrorKind, needs_runtime};
@@ -145,7 +145,7 @@ impl Acquisition<'_> {
             };
             // A plain `SET` is enough while only callers of this process have been seen.
             let may_wait = reply.is_none() && (permit.was_queued() || wait != Wait::No);
-            watches |= may_wait && permit.fairness(|state, now| state.is_alone_now(now)) == Some(false);
+            watches |= may_wait && permit.fairness(|state, now| state.is_contended(now)) == Some(true);
             if let Some(granted) =
                 Head::new(shared, request, permit, watches).run(attempt, reply.take()).await?
             {
@@ -168,8 +168,7 @@ impl Drop for Acquisition<'_> {
 
 /// Returns `true` if no other process has used the key lately and this process does not have to yield.
 fn is_uncontended(permit: &Permit) -> bool {
-    permit.fairness(|state, now| state.is_alone_now(now) && state.yield_until(now, 0).is_none())
-        != Some(false)
+    permit.fairness(|state, now| state.is_contended(now) || state.yield_until(now, 0).is_some()) != Some(true)
 }
 
 /// A caller that has the permit, and sends requests until it gets the lock, fails, or has to queue again.
@@ -221,7 +220,7 @@ impl<'a> Head<'a> {
                 }
                 // The holder may be a lock that this process is releasing, which must not be reported as `Busy`.
                 Ok(Reply::Held(..)) if is_releasing && self.wait_for_release().await => self.permit.resume(),
-                Ok(Reply::Held(index, watch)) => self.on_held(attempt, index, watch).await?,
+                Ok(Reply::Held(index, watch)) => self.on_held(index, watch).await?,
                 Err(cause) => self.on_error(attempt, cause).await?,
             };
             if !retries {
@@ -231,26 +230,27 @@ impl<'a> Head<'a> {
     }
 
     /// Sends a request. Also returns whether a release was pending before it: that release may finish before the reply arrives.
-    async fn send(&self, attempt: &mut Attempt) -> (Result<Reply, StoreError>, bool) {
+    async fn send(&mut self, attempt: &mut Attempt) -> (Result<Reply, StoreError>, bool) {
         let Self { shared, request, permit, watches: watch, names_holder, .. } = *self;
-        let has_server_queue = watch
-            && request.accepts_handoff()
-            && shared.backend.hands_over(&request.claim) == HandsOver::AmongProcesses;
-        if !has_server_queue
+        // The next local waiter inherits the position in Redis. A concurrent caller must leave it to the head.
+        let queues = if !watch || request.options.wait.is_zero() || permit.is_concurrent() {
+            Queues::No
+        } else if self.has_wait_elapsed() && !permit.has_waiters() {
+            Queues::Leaves
+        } else {
+            Queues::Stays
+        };
+        let has_queue = (queues != Queues::No || permit.is_concurrent())
+            && shared.backend.queueing(&request.claim).has_queue;
+        if !has_queue
             && !request.options.wait.is_zero()
             && let Some(Some(until)) =
-                permit.fairness(|state, now| state.yield_until(now, request.token.seed()))
+                permit.fairness(|state, now| state.yield_until(now, self.polling.random()))
             && needs_runtime().is_ok()
         {
             sleep_until(self.within_wait(until)).await;
         }
         let (is_releasing, abandoned) = permit.on_send();
-        let queues = match request.accepts_handoff() {
-            false => Queues::No,
-            // The next local waiter inherits the position in Redis.
-            true if self.has_wait_elapsed() && !permit.has_waiters() => Queues::Leaves,
-            true => Queues::Stays,
-        };
         let options =
             AcquireOptions { watch, give_up: request.give_up_at(), names_holder, dead: &abandoned, queues };
         (attempt.send(options).await, is_releasing)
@@ -263,7 +263,7 @@ impl<'a> Head<'a> {
     }
 
     /// Fails with `Busy` or waits for a change. Returns `true` if the caller can retry with its permit.
-    async fn on_held(&mut self, attempt: &Attempt, index: usize, watch: Watch) -> Result<bool, LockError> {
+    async fn on_held(&mut self, index: usize, watch: Watch) -> Result<bool, LockError> {
         let Self { shared, request, permit, .. } = *self;
         let (options, now) = (&request.options, Instant::now());
         // Completed work that is retained for longer than the wait will still be there afterwards.
@@ -278,8 +278,6 @@ impl<'a> Head<'a> {
             self.names_holder = true;
             return Ok(true);
         }
-        let mark_queued = || attempt.is_queued().then(|| permit.fairness(Fairness::on_server_queue));
-        mark_queued();
         permit.on_held(index, !leaves, watch.holder.as_deref());
         if leaves {
             return Err(busy(request, index, watch.expires_in, watch.holder));
@@ -294,14 +292,14 @@ impl<'a> Head<'a> {
                 observe::refused_turns(request, &reason);
             }
             self.sleep(watch).await;
-            mark_queued();
+            permit.fairness(Fairness::on_held);
         }
         Ok(permit.resume())
     }
 
     /// Sleeps until the key changes or expires, the next poll is due, or the wait has elapsed.
-    async fn sleep(&mut self, Watch { expires_in, changed, .. }: Watch) {
-        let now = Instant::now();
+    async fn sleep(&mut self, Watch { expires_in, changed, is_queued, .. }: Watch) {
+        let (now, expires_in) = (Instant::now(), expires_in.filter(|_| !is_queued));
         self.permit.fairness(|state, _| state.set_polling(changed.is_none()));
         let pause = if changed.is_some() {
             LONGEST_SLEEP

@@ -85,11 +85,6 @@ impl Attempt {
         let lease = Arc::new(LeaseState::new(self.spec.clone(), &request.options, grant, now));
         Some((lease, std::mem::take(&mut self.in_doubt)))
     }
-
-    /// Returns `true` if the token has a position in the queue in Redis.
-    pub(super) fn is_queued(&self) -> bool {
-        self.in_doubt.ticket().is_some_and(|ticket| !ticket.is_over())
-    }
 }
 
 impl Drop for Attempt {

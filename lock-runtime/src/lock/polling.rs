@@ -27,6 +27,11 @@ impl Polling {
         Self { backoff, jitter: Jitter::new(seed), expiry: None, paused: Duration::ZERO }
     }
 
+    /// Returns a random number, for other delays that must differ between waiters.
+    pub(crate) fn random(&mut self) -> u32 {
+        self.jitter.byte()
+    }
+
     pub(crate) fn pause(&mut self, expiry: Option<Instant>) -> Duration {
         let same = SAME_EXPIRY.max(self.paused / 8);
         let has_new_holder = self.expiry.zip(expiry).is_some_and(|(before, now)| now > before + same);

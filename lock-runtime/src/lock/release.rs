@@ -15,7 +15,7 @@ use super::lease::LeaseRef;
 use super::registry::Entry;
 use super::renew::Renewal;
 use super::{Pending, Permit, cleanup};
-use crate::backend::{DetachedOutcome, HandsOver, InDoubt, Released};
+use crate::backend::{DetachedOutcome, InDoubt, Released};
 use crate::observe;
 use crate::queue::WaiterId;
 use crate::types::clock::Moment;
@@ -129,10 +129,8 @@ impl Release {
         if !state.claim.is_plain() || !retention.is_zero() {
             return None;
         }
-        let (waiter, request) = match shared.backend.hands_over(&state.claim) {
-            HandsOver::ToNone => return None,
-            scope => permit.next_request(scope == HandsOver::AmongProcesses)?,
-        };
+        let queueing = Some(shared.backend.queueing(&state.claim)).filter(|queueing| queueing.hands_over)?;
+        let (waiter, request) = permit.next_request(queueing.has_queue)?;
         let attempt = Attempt::new(shared, &request).ok()?;
         Some((waiter, request, attempt))
     }

@@ -12,7 +12,7 @@ pub(crate) use crate::backend::tests::Refusing;
 use crate::backend::tests::{Executed, RESPONSE_TIMEOUT, granted_lease};
 use crate::backend::ticket::{self, Rank, Ticket};
 use crate::backend::{
-    AcquireOptions, AcquireReply, BoxFuture, Check, Extended, HandedOver, HandsOver, InDoubt, Limits, Queues,
+    AcquireOptions, AcquireReply, BoxFuture, Check, Extended, HandedOver, InDoubt, Limits, Queueing, Queues,
     Released, StoreFuture, Watch,
 };
 use crate::types::topology::{Topology, TopologyKind};
@@ -52,6 +52,9 @@ pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The duration of each acquire request.
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(10);
 
+pub(super) const WITH_QUEUE: Queueing = Queueing { has_queue: true, hands_over: true };
+pub(super) const WITHOUT_QUEUE: Queueing = Queueing { has_queue: false, hands_over: true };
+
 /// The reply to one request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Reply {
@@ -79,7 +82,7 @@ pub(super) struct Received {
 /// A backend that gives these replies in order, and then grants every request.
 pub(crate) struct Scripted {
     replies: Mutex<VecDeque<Reply>>,
-    hands_over: HandsOver,
+    queueing: Queueing,
     began: Instant,
     pub(super) received: Mutex<Vec<Received>>,
     /// The time and the retention of each undo.
@@ -88,14 +91,14 @@ pub(crate) struct Scripted {
 
 impl Scripted {
     pub(crate) fn start(replies: &[Reply]) -> (Arc<Self>, Arc<Shared>) {
-        Self::handing_over(HandsOver::ToNone, replies)
+        Self::handing_over(Queueing::default(), replies)
     }
 
     /// Only a backend with hand-offs counts as remote.
-    pub(super) fn handing_over(hands_over: HandsOver, replies: &[Reply]) -> (Arc<Self>, Arc<Shared>) {
+    pub(super) fn handing_over(queueing: Queueing, replies: &[Reply]) -> (Arc<Self>, Arc<Shared>) {
         let replies = Mutex::new(replies.iter().copied().collect());
         let (received, undone) = (Mutex::default(), Mutex::default());
-        let backend = Arc::new(Self { replies, hands_over, began: Instant::now(), received, undone });
+        let backend = Arc::new(Self { replies, queueing, began: Instant::now(), received, undone });
         let shared = shared_on(Arc::<Self>::clone(&backend));
         (backend, shared)
     }
@@ -115,7 +118,7 @@ impl Scripted {
 
 impl Backend for Scripted {
     fn limits(&self) -> Limits {
-        Limits { is_remote: self.hands_over != HandsOver::ToNone, renews_itself: false }
+        Limits { is_remote: self.queueing.hands_over, renews_itself: false }
     }
 
     fn topology(&self) -> Topology {
@@ -138,8 +141,9 @@ impl Backend for Scripted {
                 Reply::Watched => Some(Box::pin(pending())),
                 Reply::Queued => {
                     let ticket = sent.ticket_for(claim);
-                    ticket.note_rank(Rank { before: 0, holder_knows: ticket::HolderKnows::Yes }, at.into());
-                    Some(Box::pin(async move { ticket.worth_asking(&ticket::News::default()).await }))
+                    let rank = Rank { before: 0, holder_knows: ticket::HolderKnows::Yes, expires_at: None };
+                    ticket.note_rank(rank, ROUND_TRIP);
+                    Some(Box::pin(async move { ticket.ready(&ticket::News::default()).await }))
                 }
                 granted => {
                     if granted == Reply::GrantedAgain {
@@ -149,12 +153,12 @@ impl Backend for Scripted {
                 }
             };
             let expires_in = TTL.checked_sub(self.began.elapsed());
-            Ok(AcquireReply::Held { key: 0, watch: Watch { expires_in, holder: None, changed } })
+            Ok(AcquireReply::Held { key: 0, watch: Watch { expires_in, changed, ..Watch::default() } })
         })
     }
 
-    fn hands_over(&self, _: &Claim) -> HandsOver {
-        self.hands_over
+    fn queueing(&self, _: &Claim) -> Queueing {
+        self.queueing
     }
 
     fn hand_over<'a>(

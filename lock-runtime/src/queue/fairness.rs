@@ -1,16 +1,13 @@
-//! Client-side fairness between processes, for locks that have no queue in Redis.
+//! Client-side fairness between processes, for quorums and other setups that have no queue in Redis.
 //!
-//! Without it, the process that holds a lock would always win, because its next caller needs no notification. Redis also
-//! notifies waiters in a fixed order, so the same waiter would always be first. The rules need no extra commands:
+//! Without it, the process that holds a lock would always win, because its next caller needs no notification. The rules
+//! need no extra commands. They give every process a chance, but no order:
 //!
 //! - A process's *burst* starts with a grant and lasts for [`BURST`], however many local callers hold the lock in it. Then the
 //!   process *yields*: after its last release it waits longer than a notified waiter of another process needs to send.
 //! - A process sees other processes only when it is rejected. Each time it yields and is not rejected, its next burst doubles,
 //!   up to [`BURST_ALONE`]. So a process that is alone loses only a few percent of its time.
-//! - A notified waiter counts the bursts of others since its own last burst, and yields less the more it has seen. It is *due*
-//!   when it has seen as many as in earlier rounds. That estimate grows immediately and shrinks slowly, so that all processes
-//!   nearly agree. A newcomer is due immediately. A due waiter sometimes yields anyway, because it would otherwise never see
-//!   the processes that Redis notifies last.
+//! - Redis notifies waiters in a fixed order, so a notified waiter yields for a random time.
 
 use std::time::Duration;
 
@@ -18,161 +15,71 @@ use tokio::time::Instant;
 
 /// The burst under contention. It is long enough that short holds do not all cross processes.
 const BURST: Duration = Duration::from_millis(6);
-/// Rejections within this time count as one burst of another process.
-const SHORTEST_BURST: Duration = Duration::from_millis(4);
 const BURST_ALONE: Duration = Duration::from_millis(64);
 /// The time that a notified waiter needs on a busy machine. A process yields for at least one of its own round trips.
-const YIELD: Duration = Duration::from_millis(3);
+const YIELD: Duration = Duration::from_millis(4);
 const YIELD_ALONE: Duration = Duration::from_millis(2);
 /// Polling waiters retry every 5 to 10 ms while a key changes holders.
 const YIELD_POLLING: Duration = Duration::from_millis(10);
-/// A waiter yields one step for each burst that it is not yet due, up to [`STEPS`], because the lock is idle meanwhile.
+/// A notified waiter yields for fewer than [`STEPS`] steps.
 const STEP: Duration = Duration::from_millis(1);
 const STEPS: u32 = 3;
-/// The largest estimate of the number of other processes.
-const LONGEST_ROUND: u32 = 16;
-/// The estimate shrinks by one after this many short rounds.
-const SHRINKS_AFTER: u32 = 8;
-/// How long the state of an unused key stays relevant. A later caller is a newcomer.
-const MAX_AGE: Duration = Duration::from_millis(100);
+/// How long a rejection, and the state of an unused key, stay relevant.
+const MAX_AGE: Duration = Duration::from_secs(1);
 const CACHE_SIZE: usize = 128;
 
 /// One process's view of how a key is shared.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fairness {
-    /// The start of the current burst, or `None` during another process's burst.
+    /// The start of the current burst, or `None` after it.
     began: Option<Instant>,
-    /// The number of grants in the current burst.
-    grants: u32,
     burst: Duration,
+    /// The last release, unless this process has been rejected since.
     released: Option<Instant>,
-    /// The bursts of other processes since this process's last burst.
-    others: u32,
-    /// This process has not had a burst yet.
-    is_new: bool,
-    /// When the last of `others` was counted.
-    contended: Option<Instant>,
-    /// The number of other bursts after which this process is due.
-    round: u32,
-    /// The number of consecutive rounds that were shorter than `round`.
-    sooner: u32,
-    /// This process has yielded and has not been rejected since.
-    has_yielded: bool,
+    /// When another process was last seen to hold the key.
+    rejected: Option<Instant>,
     /// Redis does not notify this process, so the others probably poll too.
     polls: bool,
     round_trip: Duration,
-    /// When this process last used the queue in Redis, which makes these rules unnecessary.
-    queued_at: Option<Instant>,
 }
 
 impl Default for Fairness {
     fn default() -> Self {
-        Self {
-            began: None,
-            grants: 0,
-            burst: BURST_ALONE,
-            released: None,
-            others: STEPS,
-            is_new: true,
-            contended: None,
-            round: 1,
-            sooner: 0,
-            has_yielded: false,
-            polls: false,
-            round_trip: Duration::ZERO,
-            queued_at: None,
-        }
+        let round_trip = Duration::ZERO;
+        Self { began: None, burst: BURST_ALONE, released: None, rejected: None, polls: false, round_trip }
     }
 }
 
 impl Fairness {
-    /// Returns until when the next head yields before it sends. `seed` is a random number.
-    pub(crate) fn yield_until(&mut self, now: Instant, seed: u64) -> Option<Instant> {
-        if self.uses_server_queue(now) {
+    /// Returns until when the next head yields before it sends.
+    pub(crate) fn yield_until(&mut self, now: Instant, random: u32) -> Option<Instant> {
+        if self.has_time_left(now) {
             return None;
         }
-        if self.began.is_some() {
-            if self.has_time_left(now) {
-                return None;
-            }
-            self.began = None;
-            self.has_yielded = true;
-        }
-        let until = if self.others == 0 {
-            let least = match (self.is_alone(), self.polls) {
-                (true, _) => YIELD_ALONE,
-                (false, true) => YIELD_POLLING,
-                (false, false) => YIELD,
-            };
-            self.released? + least.max(self.round_trip)
-        } else if self.is_alone() || self.polls {
-            // Polling waiters have no order.
-            return None;
-        } else {
-            now + STEP * self.steps(seed)
+        self.began = None;
+        let until = match (self.released, self.burst == BURST_ALONE, self.polls) {
+            (Some(released), true, _) => released + YIELD_ALONE.max(self.round_trip),
+            (Some(released), false, true) => released + YIELD_POLLING.max(self.round_trip),
+            (Some(released), false, false) => released + YIELD.max(self.round_trip),
+            (None, false, false) => now + STEP * (random % STEPS),
+            (None, ..) => now,
         };
         Some(until).filter(|until| *until > now)
     }
 
     /// Returns `true` if the current burst continues, so that the next local caller need not yield.
     pub(crate) fn has_time_left(&self, now: Instant) -> bool {
-        let Some(began) = self.began else { return false };
-        let had = now.saturating_duration_since(began);
-        // End the burst after the hold that brings it closest to its nominal length.
-        let half_a_hold = if self.is_alone() { Duration::ZERO } else { had / self.grants.max(1) / 2 };
-        had + half_a_hold < self.burst
+        self.began.is_some_and(|began| now < began + self.burst)
     }
 
-    /// Returns the number of steps that a notified waiter yields.
-    fn steps(&self, seed: u64) -> u32 {
-        let ordered = self.round.min(STEPS);
-        if self.others < ordered {
-            // One more, because the last burst may still be running.
-            ordered - self.others + 1
-        } else if self.others < self.round {
-            u32::from(seed.is_multiple_of(2))
-        } else if self.others <= self.round + STEPS {
-            u32::from(seed.is_multiple_of(8))
-        } else {
-            0
-        }
-    }
-
-    /// Returns `true` if no other process was seen lately, so that a plain `SET` is likely to succeed.
-    pub(crate) fn is_alone_now(&self, now: Instant) -> bool {
-        self.is_alone() && !self.uses_server_queue(now)
-    }
-
-    fn is_alone(&self) -> bool {
-        self.burst == BURST_ALONE
-    }
-
-    fn uses_server_queue(&self, now: Instant) -> bool {
-        self.queued_at.is_some_and(|at| now.saturating_duration_since(at) < MAX_AGE)
-    }
-
-    /// This process is waiting in the queue in Redis.
-    pub(crate) fn on_server_queue(&mut self, now: Instant) {
-        self.queued_at = Some(now);
+    /// Returns `true` if another process was seen lately, so that a plain `SET` is likely to fail.
+    pub(crate) fn is_contended(&self, now: Instant) -> bool {
+        self.rejected.is_some_and(|at| now < at + MAX_AGE)
     }
 
     /// Another process holds the key.
     pub(crate) fn on_held(&mut self, now: Instant) {
-        self.began = None;
-        if self.uses_server_queue(now) {
-            return;
-        }
-        // Several short holds are one burst.
-        if self.others == 0
-            || self
-                .contended
-                .is_none_or(|contended| now.saturating_duration_since(contended) >= SHORTEST_BURST)
-        {
-            self.others = self.others.saturating_add(1);
-            self.contended = Some(now);
-        }
-        self.burst = BURST;
-        self.has_yielded = false;
+        (self.began, self.burst, self.released, self.rejected) = (None, BURST, None, Some(now));
     }
 
     pub(crate) fn set_polling(&mut self, polls: bool) {
@@ -181,40 +88,18 @@ impl Fairness {
 
     pub(crate) fn on_grant(&mut self, now: Instant, round_trip: Duration) {
         if self.began.is_none() {
-            (self.began, self.grants) = (Some(now), 0);
-            // A round without other processes says nothing about the length of a round.
-            if self.others > 0 && !std::mem::take(&mut self.is_new) {
-                self.learn();
+            self.began = Some(now);
+            if self.released.is_some() {
+                self.burst = (self.burst * 2).min(BURST_ALONE);
             }
-            self.others = 0;
-        }
-        self.grants += 1;
-        self.queued_at = None;
-        if std::mem::take(&mut self.has_yielded) {
-            self.burst = (self.burst * 2).min(BURST_ALONE);
         }
         // One slow reply says more about this machine than about the network.
         let longer = if self.round_trip.is_zero() { round_trip } else { self.round_trip * 9 / 8 };
         self.round_trip = round_trip.min(longer);
     }
 
-    /// Updates the estimate of the round length.
-    fn learn(&mut self) {
-        if self.others >= self.round {
-            self.round = self.others.min(STEPS.max(self.round + 1)).min(LONGEST_ROUND);
-            self.sooner = 0;
-        } else {
-            self.sooner += 1;
-            if self.sooner == SHRINKS_AFTER {
-                self.round -= 1;
-                self.sooner = 0;
-            }
-        }
-    }
-
     pub(crate) fn on_release(&mut self, now: Instant) {
         self.released = Some(now);
-        self.queued_at = self.queued_at.and(self.released);
     }
 }
 
@@ -275,8 +160,8 @@ mod tests {
             self.now += BURST;
         }
 
-        fn yields(&mut self, seed: u64) -> Duration {
-            self.fairness.yield_until(self.now, seed).map_or(Duration::ZERO, |until| until - self.now)
+        fn yields(&mut self, random: u32) -> Duration {
+            self.fairness.yield_until(self.now, random).map_or(Duration::ZERO, |until| until - self.now)
         }
     }
 
@@ -306,51 +191,15 @@ mod tests {
     fn a_burst_is_short_after_a_rejection_and_doubles_without_contention() {
         let mut process = Process::new();
         process.reject();
+        process.fairness.set_polling(true);
         let (mut bursts, mut holds) = (Vec::new(), 0);
-        while !process.fairness.is_alone() {
+        while process.fairness.burst < BURST_ALONE {
             if !process.hold(HOLD / 5).is_zero() {
                 bursts.push(std::mem::take(&mut holds));
             }
             holds += 1;
         }
         assert_eq!(bursts, [6, 12, 24, 48], "in milliseconds");
-    }
-
-    #[test]
-    fn a_process_yields_less_the_longer_it_has_waited() {
-        let mut process = Process::new();
-        process.reject();
-        assert_eq!(process.yields(1), Duration::ZERO, "a newcomer");
-        process.fairness.round = STEPS;
-        process.hold(BURST);
-        assert_eq!(process.yields(1), YIELD, "its burst has ended");
-        for left in [3, 2, 0, 0] {
-            process.reject();
-            // Rejections in quick succession count as one burst.
-            process.now -= BURST;
-            process.fairness.on_held(process.now);
-            process.now += BURST;
-            assert_eq!(process.yields(1), STEP * left);
-        }
-    }
-
-    #[test]
-    fn the_round_length_follows_the_number_of_other_processes() {
-        let mut process = Process::new();
-        process.reject();
-        for (others, round) in [(1, 1), (5, 5), (3, 3)] {
-            for _ in 0..40 {
-                process.hold(BURST);
-                (0..others).for_each(|_| process.reject());
-            }
-            assert_eq!(process.fairness.round, round);
-        }
-        // With only two processes, neither yields after a rejection.
-        for _ in 0..40 {
-            process.hold(BURST);
-            process.reject();
-        }
-        assert_eq!(process.yields(1), Duration::ZERO);
     }
 
     #[test]
@@ -362,9 +211,9 @@ mod tests {
             cache.insert(hash, contended, now);
         }
         assert_eq!(cache.0.len(), CACHE_SIZE);
-        assert!(!cache.get(99_999, || now).is_alone());
-        assert!(cache.get(99_999 + CACHE_SIZE as u64, || now).is_alone(), "another key");
-        assert!(cache.get(99_999, || now + MAX_AGE).is_alone());
+        assert!(cache.get(99_999, || now).is_contended(now));
+        assert!(!cache.get(99_999 + CACHE_SIZE as u64, || now).is_contended(now), "another key");
+        assert!(!cache.get(99_999, || now + MAX_AGE).is_contended(now));
     }
 
     /// Promise 10: a process that loops over several keys yields for each of them.
@@ -373,31 +222,7 @@ mod tests {
         let (mut cache, mut contended, now) = (FairnessCache::default(), Fairness::default(), Instant::now());
         contended.on_held(now);
         (0..10).for_each(|hash| cache.insert(hash, contended, now));
-        assert!((0..10).all(|hash| !cache.get(hash, || now).is_alone()));
-    }
-
-    /// Promise 10: in a long round, random yielding favours the processes that have waited longer.
-    #[test]
-    fn a_waiter_yields_less_often_the_more_bursts_it_has_seen() {
-        let mut process = Process::new();
-        process.hold(BURST);
-        process.fairness.round = 5;
-        let of_eight = [(); 9].map(|()| {
-            process.reject();
-            (0..8).filter_map(|seed| process.fairness.yield_until(process.now, seed)).count()
-        });
-        assert_eq!(of_eight, [8, 8, 4, 4, 1, 1, 1, 1, 0]);
-    }
-
-    /// Promise 10: a burst that no other process follows gives no information about the number of processes.
-    #[test]
-    fn the_round_length_does_not_shrink_without_contention() {
-        let mut process = Process::new();
-        process.fairness.round = 5;
-        for _ in 0..SHRINKS_AFTER * 2 {
-            process.hold(BURST_ALONE);
-        }
-        assert_eq!(process.fairness.round, 5);
+        assert!((0..10).all(|hash| cache.get(hash, || now).is_contended(now)));
     }
 
     /// Promise 10: a process yields for one round trip, but a single slow reply does not leave the lock idle for long.
@@ -418,26 +243,9 @@ mod tests {
         for is_notified in [true, false] {
             let mut process = Process::new();
             process.hold(BURST);
-            process.fairness.round = STEPS;
             process.reject();
             process.fairness.set_polling(!is_notified);
             assert_eq!(process.yields(1).is_zero(), !is_notified);
         }
-    }
-
-    /// Promise 10: one short round does not mean that a process has left.
-    #[test]
-    fn the_round_length_shrinks_only_after_many_short_rounds() {
-        let mut process = Process::new();
-        process.hold(BURST);
-        process.reject();
-        process.hold(BURST);
-        process.fairness.round = 5;
-        let rounds = [(); 9].map(|()| {
-            process.reject();
-            process.hold(BURST);
-            process.fairness.round
-        });
-        assert_eq!(rounds, [5, 5, 5, 5, 5, 5, 5, 4, 4]);
     }
 }

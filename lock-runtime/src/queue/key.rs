@@ -186,7 +186,7 @@ impl<H> KeyQueue<H> {
         if !is_idle || self.releases > 0 || !self.abandoned.is_empty() {
             return None;
         }
-        if mode != Mode::Exclusive {
+        if mode != Mode::Exclusive && !self.is_contended(now) {
             return Some(Access::Concurrent);
         }
         let id = self.next_id();
@@ -201,7 +201,7 @@ impl<H> KeyQueue<H> {
         request: Option<&Arc<Request>>,
         now: Instant,
     ) -> Arrived<H> {
-        if !caller.is_returning && caller.mode != Mode::Exclusive && self.admits_concurrent() {
+        if !caller.is_returning && caller.mode != Mode::Exclusive && self.admits_concurrent(now) {
             return Arrived::Admitted(Access::Concurrent, None);
         }
         let id = caller.id.unwrap_or_else(|| self.next_id());
@@ -459,9 +459,14 @@ impl<H> KeyQueue<H> {
         self.last_id
     }
 
-    fn admits_concurrent(&self) -> bool {
+    /// Only the head can wait in Redis. So if a rejection is likely, sending concurrently would waste a request.
+    fn is_contended(&self, now: Instant) -> bool {
+        self.fairness.is_some_and(|fairness| fairness.is_contended(now))
+    }
+
+    fn admits_concurrent(&self, now: Instant) -> bool {
         let is_open = match &self.state {
-            State::Free => true,
+            State::Free => !self.is_contended(now),
             State::Woken { mode, .. } => *mode != Mode::Exclusive,
             state => state.has_unblocked_shared_head(),
         };

@@ -11,6 +11,13 @@ use crate::types::excerpt;
 pub(crate) const KEPT: &str = " kept";
 /// Separates the token from the number of permits in the value of a semaphore holder.
 const OF: &str = " of ";
+/// Follows the token in a key that is reserved for a waiter. The mode and the number of keys come after it.
+pub(crate) const RESERVED: &str = " reserved ";
+
+/// Returns the token of a value that may be a reservation.
+pub(crate) fn without_reservation(value: &str) -> &str {
+    value.rsplit_once(RESERVED).map_or(value, |(token, _)| token)
+}
 
 /// The holder of a lock, as recorded in Redis.
 #[derive(Clone, PartialEq, Eq)]
@@ -105,8 +112,8 @@ impl Holder {
 
     /// Parses the value. Returns `None` if this crate did not write it.
     fn parts(&self) -> Option<Parts<'_>> {
-        let (rest, is_kept) =
-            self.value.strip_suffix(KEPT).map_or((&*self.value, false), |rest| (rest, true));
+        let value = without_reservation(&self.value);
+        let (rest, is_kept) = value.strip_suffix(KEPT).map_or((value, false), |rest| (rest, true));
         let of_several = rest.rsplit_once(OF).and_then(|(token, most)| Some((token, most.parse().ok()?)));
         let (token, permits) = of_several.map_or((rest, None), |(token, most)| (token, Some(most)));
         let mut at = 0;

@@ -113,7 +113,7 @@ impl Request {
         self.created.checked_add(self.options.wait)
     }
 
-    /// Returns `true` if a release can hand the lock to this request, in this process or through the queue in Redis.
+    /// Returns `true` if a release in this process can carry this request's first attempt.
     pub(crate) fn accepts_handoff(&self) -> bool {
         let Self { spec: LockSpec { claim, .. }, options, .. } = self;
         claim.is_plain()

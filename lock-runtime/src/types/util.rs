@@ -98,15 +98,19 @@ impl Jitter {
         Self(seed | 1)
     }
 
-    /// Shortens `pause` by a random amount of up to 50%.
-    pub(crate) fn shorten(&mut self, pause: Duration) -> Duration {
+    /// Returns a random number below 256.
+    pub(crate) fn byte(&mut self) -> u32 {
         // Xorshift is sufficient: the seed comes from a random UUID, and only the spread of delays depends on
         // it.
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        let part = u32::try_from(self.0 >> 40 & 0xff).unwrap_or(0);
-        pause.saturating_sub(pause * part / 512)
+        u32::try_from(self.0 >> 40 & 0xff).unwrap_or(0)
+    }
+
+    /// Shortens `pause` by a random amount of up to 50%.
+    pub(crate) fn shorten(&mut self, pause: Duration) -> Duration {
+        pause.saturating_sub(pause * self.byte() / 512)
     }
 }
 

@@ -58,7 +58,9 @@ async fn a_grant_that_another_node_passes_on_is_not_believed() {
     let waiter = waiting(&other);
     eventually("it waits", PATIENCE, async || node.call::<i64>(&["LLEN", QUEUE]).await == 1).await;
     let entries: Vec<String> = node.call(&["LRANGE", QUEUE, "0", "-1"]).await;
-    let [channel, _, token] = entries[0].split(' ').collect::<Vec<_>>()[..] else { panic!("{entries:?}") };
+    let [channel, _, token, ..] = entries[0].split(' ').collect::<Vec<_>>()[..] else {
+        panic!("{entries:?}")
+    };
     let name: String = elsewhere.call(&["CLUSTER", "MYID"]).await;
     let (seconds, micros): (u64, u64) = node.call(&["TIME"]).await;
     let now = seconds * 1000 + micros / 1000;
@@ -156,7 +158,7 @@ async fn a_waiter_reads_its_shard_channel() {
     eventually("it waits", PATIENCE, async || node.exists(QUEUE).await).await;
     listening(&cluster, 1).await;
     let entry: String = node.call(&["LINDEX", QUEUE, "0"]).await;
-    let [channel, _, token] = entry.split(' ').collect::<Vec<_>>()[..] else { panic!("{entry}") };
+    let [channel, _, token, ..] = entry.split(' ').collect::<Vec<_>>()[..] else { panic!("{entry}") };
     let (name, shard) = (node.call::<String>(&["CLUSTER", "MYID"]).await, format!("{channel}:{QUEUE}"));
     let [publish, channel] =
         if cluster.has_shard_channels().await { ["SPUBLISH", &shard] } else { ["PUBLISH", channel] };

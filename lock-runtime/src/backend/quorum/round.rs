@@ -190,7 +190,12 @@ impl Rejections {
                 acquisition.contention(|contention| contention.refused_by_lead = None);
             })
         });
-        Watch { expires_in: Some(expires_in), holder: self.holders.pop().map(Box::new), changed }
+        Watch {
+            expires_in: Some(expires_in),
+            holder: self.holders.pop().map(Box::new),
+            changed,
+            is_queued: false,
+        }
     }
 
     /// Returns when to retry after rejections by several servers, of which `needed` must become free.
@@ -207,6 +212,6 @@ impl Rejections {
         let is_first = |holder: &Holder| holder.token() == self.holders[0].token();
         let is_agreed = self.holders.iter().all(is_first);
         let holder = self.holders.pop().filter(|_| is_agreed).map(Box::new);
-        Watch { expires_in, holder, changed: any_of(both, Duration::ZERO) }
+        Watch { expires_in, holder, changed: any_of(both, Duration::ZERO), is_queued: false }
     }
 }

@@ -103,7 +103,7 @@ impl<'a> Call<'a> {
 
     fn encode(&self, connection: &Connection) -> Cmd {
         match self.command {
-            Command::Lock(request) => request.at_node(connection.node()).command(self.by),
+            Command::Lock(request) => request.command_for(connection, self.by),
             Command::Query(command) => command.clone(),
         }
     }
@@ -169,11 +169,7 @@ impl Client {
                 if call.hedge.is_some() { deadline.at() } else { connection.stall_at(began, deadline.at()) };
             let changed = match call.watched {
                 [] => None,
-                keys => {
-                    connection
-                        .watch(keys, call.request().and_then(|request| request.ticket()), stall_at)
-                        .await
-                }
+                keys => connection.watch(keys, stall_at).await,
             };
             let framing = Framing {
                 asking: route.importing.take().is_some(),

@@ -6,13 +6,13 @@ use std::time::Duration;
 use redis::{Cmd, Pipeline, RedisError, Value};
 use tokio::time::Instant;
 
+use super::connection::Connection;
 use super::replicas::Lane;
 use super::router::slots::same_slot;
 pub(crate) use super::scripts::By;
 use super::scripts::{Family, HAND_OVER, HOLDER, LOOK, RELEASE, Script};
 use super::wait_queue::QueueOp;
 use super::{error, reply};
-use crate::backend::ticket::Ticket;
 use crate::backend::{Claim, found};
 use crate::types::excerpt;
 use crate::types::holder::LONGEST;
@@ -31,12 +31,11 @@ enum Operation<'a> {
     Set,
     /// With the dead tokens. A key that holds one of them counts as free.
     Acquire(&'a [Arc<str>]),
-    /// With the end of the retention period, if there is one.
-    Release(Option<Instant>),
+    Release(Retained),
     /// With the next holder, and whether the connection supports the wait queue.
     HandOver(&'a Claim, bool),
-    /// With the message prefix of the Cluster node that receives it.
-    QueueOp(&'a QueueOp<'a>, &'a str),
+    /// With whether an earlier attempt may have been executed.
+    QueueOp(&'a QueueOp<'a>, bool),
     Extend(Duration),
     /// A periodic extension by the claim's ttl.
     Renew,
@@ -45,6 +44,20 @@ enum Operation<'a> {
     Holder(usize),
     /// Reads the first key, even if it is not a lock.
     Look,
+}
+
+/// The end of a retention period. It is fixed once, so that a retry does not retain the keys for longer.
+#[derive(Clone, Copy)]
+pub(crate) struct Retained(Option<Instant>);
+
+impl Retained {
+    pub(crate) fn new(keep: Duration) -> Self {
+        Self((!keep.is_zero()).then(|| Instant::now() + keep))
+    }
+
+    pub(crate) fn left(self) -> Duration {
+        self.0.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+    }
 }
 
 impl<'a> Request<'a> {
@@ -58,10 +71,9 @@ impl<'a> Request<'a> {
         Self { claim, operation: Operation::Acquire(dead) }
     }
 
-    /// Releases a claim. The end of `keep` is fixed here, so that a retry does not retain the keys for longer.
+    /// Releases a claim, or retains its keys for `keep`.
     pub(crate) fn release(claim: &'a Claim, keep: Duration) -> Self {
-        let kept_until = (!keep.is_zero()).then(|| Instant::now() + keep);
-        Self { claim, operation: Operation::Release(kept_until) }
+        Self { claim, operation: Operation::Release(Retained::new(keep)) }
     }
 
     /// Passes the lock to the next caller of this process.
@@ -69,16 +81,8 @@ impl<'a> Request<'a> {
         Self { claim, operation: Operation::HandOver(next, supports_queue) }
     }
 
-    pub(crate) fn queue_op(claim: &'a Claim, op: &'a QueueOp<'a>) -> Self {
-        Self { claim, operation: Operation::QueueOp(op, "") }
-    }
-
-    /// Returns the queue position that the request uses, if any.
-    pub(crate) fn ticket(&self) -> Option<&'a Arc<Ticket>> {
-        match self.operation {
-            Operation::QueueOp(op, _) => op.ticket(),
-            _ => None,
-        }
+    pub(crate) fn queue_op(op: &'a QueueOp<'a>) -> Self {
+        Self { claim: op.claim, operation: Operation::QueueOp(op, false) }
     }
 
     pub(crate) fn extend(claim: &'a Claim, ttl: Duration) -> Self {
@@ -104,6 +108,7 @@ impl<'a> Request<'a> {
     pub(crate) fn lane(&self) -> Lane {
         match self.operation {
             Operation::Set | Operation::Acquire(_) | Operation::Extend(_) => Lane::Replicated,
+            Operation::QueueOp(op, _) if op.waiter.is_some() => Lane::Replicated,
             Operation::Renew => Lane::Renewal,
             Operation::Release(_)
             | Operation::HandOver(..)
@@ -123,10 +128,10 @@ impl<'a> Request<'a> {
     pub(crate) fn may_result_from_duplicate(&self, reply: &Value) -> bool {
         match self.operation {
             Operation::Set => matches!(reply, Value::Nil),
-            Operation::Release(_) | Operation::HandOver(..) => {
+            Operation::QueueOp(op, _) if op.waiter.is_some() => matches!(reply, Value::Int(0)),
+            Operation::Release(_) | Operation::HandOver(..) | Operation::QueueOp(..) => {
                 !matches!(reply::parse_release(reply), Ok(None))
             }
-            Operation::QueueOp(..) => matches!(reply, Value::Int(0)),
             _ => false,
         }
     }
@@ -141,18 +146,16 @@ impl<'a> Request<'a> {
     pub(crate) fn for_resend(self) -> Self {
         match self.operation {
             Operation::Set => Self::acquire(self.claim, &[]),
+            Operation::QueueOp(op, _) => Self { operation: Operation::QueueOp(op, true), ..self },
             _ => self,
         }
     }
 
-    /// Sets the message prefix of the Cluster node that receives the request.
-    pub(crate) fn at_node<'b>(self, node: &'b str) -> Request<'b>
-    where
-        'a: 'b,
-    {
+    /// Encodes the request for the connection that sends it.
+    pub(crate) fn command_for(&self, connection: &Connection, by: By) -> Cmd {
         match self.operation {
-            Operation::QueueOp(op, _) => Request { operation: Operation::QueueOp(op, node), ..self },
-            _ => self,
+            Operation::QueueOp(op, is_resent) => op.command(by, is_resent, Some(connection)),
+            _ => self.command(by),
         }
     }
 
@@ -174,16 +177,15 @@ impl<'a> Request<'a> {
                 let fence = claim.fence.map_or(0, millis_ceil);
                 (&family.acquire, [Some(millis_ceil(claim.ttl)), Some(limit), Some(fence)])
             }
-            Operation::Release(kept_until) => {
-                let left = |until: Instant| until.saturating_duration_since(Instant::now());
-                let keep = kept_until.map_or(Duration::ZERO, left);
+            Operation::Release(retained) => {
+                let keep = retained.left();
                 if claim.is_plain() && keep.is_zero() {
                     (&RELEASE, [None; 3])
                 } else {
                     (&family.release, [Some(millis_ceil(keep)), None, None])
                 }
             }
-            Operation::QueueOp(op, node) => return op.command(&claim.keys[0], by, node),
+            Operation::QueueOp(op, is_resent) => return op.command(by, is_resent, None),
             Operation::HandOver(next, supports_queue) => return hand_over(claim, next, supports_queue, by),
             Operation::Extend(ttl) => (&family.extend, [Some(millis_ceil(ttl)), None, None]),
             Operation::Renew => (&family.extend, [Some(millis_ceil(claim.ttl)), None, None]),
@@ -244,7 +246,7 @@ fn sized(verb: &str, parts: usize, text: usize) -> Cmd {
 
 /// Returns the key of a lock's fencing counter. It is in the lock's Cluster slot if
 /// [`shares_slot`](crate::types::key::shares_slot) is true for the lock.
-fn fence_key(key: &str) -> String {
+pub(crate) fn fence_key(key: &str) -> String {
     same_slot("fence", key)
 }
 
@@ -260,7 +262,7 @@ fn hand_over(claim: &Claim, next: &Claim, supports_queue: bool, by: By) -> Cmd {
 mod tests {
     use super::*;
     use crate::backend::redis::router::slots::hash_slot;
-    use crate::backend::redis::tests::{claim, error};
+    use crate::backend::redis::tests::claim;
     use crate::types::key::shares_slot;
 
     #[test]
@@ -268,7 +270,7 @@ mod tests {
         let claim = claim("a");
         let met = |operation, answer| Request { claim: &claim, operation }.may_result_from_duplicate(&answer);
         assert!(met(Operation::Set, Value::Nil) && !met(Operation::Set, Value::Okay));
-        let release = || Operation::Release(None);
+        let release = || Operation::Release(Retained(None));
         assert!(met(release(), Value::Int(0)) && !met(release(), Value::Int(1)));
         assert!(!met(Operation::Look, Value::Nil));
     }
@@ -285,19 +287,6 @@ mod tests {
             let together = hash_slot(&key) == hash_slot(&fence_key(&key));
             assert_eq!(shares_slot(&key), together, "{key:?} and {:?}", fence_key(&key));
         }
-    }
-
-    #[tokio::test]
-    async fn queue_operation_detects_duplicates_and_falls_back() {
-        let (claim, turns) = (claim("a"), &crate::backend::redis::wait_queue::WaitQueue::new().unwrap());
-        let runtime = tokio::runtime::Handle::current();
-        let turn = QueueOp { queue: turns, runtime, releases: Some(&claim), waiter: None, since: 0 };
-        let (turn, half_moved) = (Request::queue_op(&claim, &turn), error("TRYAGAIN half moved"));
-        assert!(
-            turn.may_result_from_duplicate(&Value::Int(0)) && !turn.may_result_from_duplicate(&Value::Int(1))
-        );
-        assert!(turn.has_fallback_for(&half_moved) && !turn.has_fallback_for(&error("MOVED 1 a:1")));
-        assert!(!Request::set(&claim).has_fallback_for(&half_moved));
     }
 
     #[test]

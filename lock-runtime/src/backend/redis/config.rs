@@ -103,9 +103,9 @@ impl ConnectConfig {
         }
     }
 
-    /// Enables the wait queue, unless replicas must acknowledge grants.
+    /// Enables the wait queue.
     pub(crate) fn with_wait_queue(mut self) -> Self {
-        self.queue = if self.settings.replicas.is_some() { None } else { WaitQueue::new() };
+        self.queue = WaitQueue::new();
         self
     }
 

@@ -27,7 +27,6 @@ use super::reply;
 use super::timeout::await_until;
 use super::tracking::{Changes, Tracking};
 use super::unawaited::Unawaited;
-use crate::backend::ticket::Ticket;
 use crate::backend::{BoxFuture, Claim, DetachedOutcome, InDoubt, SentRequest, Settled, request_id};
 use crate::types::util::lock;
 
@@ -128,18 +127,13 @@ impl Connection {
         }
     }
 
-    /// Watches keys that later commands read. With a ticket, a reservation for it also wakes the watcher.
+    /// Watches keys that later commands read.
     ///
     /// Returns `None` if changes cannot be pushed: on an external connection, without RESP3, or without `CLIENT TRACKING`.
-    pub(crate) async fn watch(
-        &self,
-        keys: &[Arc<str>],
-        ticket: Option<&Arc<Ticket>>,
-        give_up: Instant,
-    ) -> Option<Changes> {
+    pub(crate) async fn watch(&self, keys: &[Arc<str>], give_up: Instant) -> Option<Changes> {
         let tracking = self.tracking()?;
         match self.enable_tracking(tracking, give_up).await {
-            Some(accepted) => accepted.then(|| tracking.watch(keys, ticket)),
+            Some(accepted) => accepted.then(|| tracking.watch(keys)),
             None => Some(Changes::AssumedAt(Instant::now() + TRACKING_RETRY)),
         }
     }
@@ -177,6 +171,18 @@ impl Connection {
     pub(crate) fn supports_queue(&self) -> bool {
         self.as_owned().is_some_and(|owned| owned.is_subscribed.load(Ordering::Acquire))
             && self.tracking().is_some_and(|tracking| tracking.accepted.get() != Some(&false))
+    }
+
+    /// Returns `true` if the server remembers the keys that this connection reads.
+    pub(crate) fn is_tracked(&self) -> bool {
+        self.tracking().is_some_and(|tracking| tracking.accepted.get() == Some(&true))
+    }
+
+    /// In a Cluster, subscribes to the key's shard channel. Until then, notifications arrive on the ordinary channel.
+    pub(crate) fn listen_for(&self, key: &Arc<str>) {
+        if let Some(queued) = self.tracking().and_then(|tracking| tracking.queued.get()) {
+            queued.try_send(Arc::clone(key)).ok();
+        }
     }
 
     /// Returns the prefix of this Cluster node's wait queue messages. It is empty for other servers.

@@ -171,6 +171,12 @@ impl Handshake {
         let mut loaded = loaded.map_err(|error| self.failure(address, &error))?.into_iter();
         let hello = loaded.next().map(|hello| Hello::parse(&hello)).unwrap_or_default();
         self.expected.check(hello).map_err(|error| error.at(address))?;
+        // A connection that waits for replicas does not subscribe, but its requests still publish.
+        if let (Some(tracking), [Value::BulkString(id), ..]) = (&opened.tracking, loaded.as_slice())
+            && self.expected == Expected::ClusterNode
+        {
+            tracking.node.set(format!("{} ", String::from_utf8_lossy(id))).ok();
+        }
         // Without a password no command works, so that fails now. After any other rejection (an ACL without `SCRIPT`,
         // a server that is still loading) locks may still work, because scripts can be sent with `EVAL`.
         for reply in loaded {

@@ -66,7 +66,7 @@ pub(crate) use warnings::Deployment;
 use crate::backend::found::{Finding, Matches};
 use crate::backend::{
     AcquireOptions, AcquireReply, Backend, BoxFuture, Check, Claim, DetachedOutcome, Extended, HandedOver,
-    HandsOver, InDoubt, Limits, OnDetached, Queues, Refusal, Released, StoreFuture,
+    InDoubt, Limits, OnDetached, Queueing, Queues, Refusal, Released, StoreFuture,
 };
 use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
 use crate::types::options::Mode;
@@ -92,6 +92,31 @@ impl RedisBackend {
         in_doubt: &'a InDoubt,
     ) -> impl Future<Output = Result<Reply, Failure>> + 'a {
         self.client.execute(request, in_doubt, &[], self.client.deadline())
+    }
+
+    /// Makes one attempt without the wait queue.
+    async fn acquire_directly(
+        &self,
+        claim: &Claim,
+        options: AcquireOptions<'_>,
+        in_doubt: &InDoubt,
+        deadline: Deadline,
+    ) -> Result<AcquireReply, StoreError> {
+        let needs_script = !claim.is_plain()
+            || claim.fence.is_some()
+            || options.watch
+            || options.names_holder
+            || !options.dead.is_empty();
+        // A duplicate `SET NX` fails on its own token. So it is not used if an earlier attempt may have set the key, or on an
+        // external connection, which may resend it.
+        let request = if !needs_script && self.client.router.reconnects() && in_doubt.is_empty() {
+            Request::set(claim)
+        } else {
+            Request::acquire(claim, options.dead)
+        };
+        let watched = if options.watch { &*claim.keys } else { &[] };
+        let reply = self.client.execute(request, in_doubt, watched, deadline).await?;
+        reply::parse_attempt(&reply.value, reply.changed)
     }
 
     /// Starts a release log entry if a failover could undo the release. Call this before sending the release.
@@ -196,29 +221,11 @@ impl Backend for RedisBackend {
         options: AcquireOptions<'a>,
         in_doubt: &'a InDoubt,
     ) -> StoreFuture<'a, AcquireReply> {
-        let needs_script = !claim.is_plain()
-            || claim.fence.is_some()
-            || options.watch
-            || options.names_holder
-            || !options.dead.is_empty();
-        // A duplicate `SET NX` fails on its own token. So it is not used if an earlier attempt may have set the key, or on an
-        // external connection, which may resend it.
-        let request = if !needs_script && self.client.router.reconnects() && in_doubt.is_empty() {
-            Request::set(claim)
-        } else {
-            Request::acquire(claim, options.dead)
-        };
-        let watched = if options.watch { &*claim.keys } else { &[] };
-        Box::pin(async move {
-            if options.watch
-                && options.queues != Queues::No
-                && let Some(attempt) = Box::pin(self.acquire_queued(claim, options, in_doubt)).await
-            {
-                return attempt;
-            }
-            let reply = self.client.execute(request, in_doubt, watched, self.client.deadline()).await?;
-            reply::parse_attempt(&reply.value, reply.changed)
-        })
+        // Readers and permit holders must not overtake waiters, so even their first request checks the queue.
+        if options.queues != Queues::No || claim.mode != Mode::Exclusive {
+            return Box::pin(self.acquire_queued(claim, options, in_doubt));
+        }
+        Box::pin(self.acquire_directly(claim, options, in_doubt, self.client.deadline()))
     }
 
     fn check<'a>(&'a self, claim: &'a Claim) -> StoreFuture<'a, Check> {
@@ -263,8 +270,10 @@ impl Backend for RedisBackend {
         self.client.router.wait_queue()?.take_refusal()
     }
 
-    fn hands_over(&self, claim: &Claim) -> HandsOver {
-        self.hands_over_for(claim)
+    fn queueing(&self, claim: &Claim) -> Queueing {
+        // A grant that needs `WAIT` cannot share a command with a release.
+        let hands_over = self.client.router.options().is_none_or(|options| options.replicas().is_none());
+        Queueing { has_queue: self.usable_queue(claim).is_some(), hands_over }
     }
 
     fn hand_over<'a>(
@@ -295,8 +304,8 @@ impl Backend for RedisBackend {
             on_done = pending.detached(claim.clone(), on_done);
         }
         let command = match self.queued_release(claim, keep, false) {
-            Some(op) => Request::queue_op(claim, &op).at_node(connection.node()).command(By::Hash),
-            None => Request::release(claim, keep).command(By::Hash),
+            Some(op) => Request::queue_op(&op).command_for(&connection, By::Hash),
+            None => Request::release(claim, keep).command_for(&connection, By::Hash),
         };
         connection.send_unawaited(command, self.releases.begin(on_done));
     }

@@ -31,8 +31,11 @@ pub(crate) fn parse_attempt(value: &Value, changed: Option<Changes>) -> Result<A
         Some((index, left, holder)) => {
             let expires_in = time_left(left);
             let holder = parse_named_holder(holder, expires_in);
-            let changed = changed.map(|watcher| watcher.key(index - 1));
-            Ok(AcquireReply::Held { key: index - 1, watch: Watch { expires_in, holder, changed } })
+            let changed = changed.map(|changes| changes.key(index - 1));
+            Ok(AcquireReply::Held {
+                key: index - 1,
+                watch: Watch { expires_in, holder, changed, is_queued: false },
+            })
         }
         None => Err(unexpected(value)),
     }

@@ -53,8 +53,28 @@ pub(crate) static LOOK: Script = script!("look" after "");
 /// Atomically passes a lock to the next caller of the same process.
 pub(crate) static HAND_OVER: Script = script!("hand_over" after "");
 
+/// Turns a file from `scripts/` into a Lua function of the same name.
+macro_rules! function {
+    ($name:literal) => {
+        concat!(
+            "local function ",
+            $name,
+            "(KEYS, ARGV)\n",
+            include_str!(concat!("scripts/", $name, ".lua")),
+            "end\n"
+        )
+    };
+}
+
 /// Releases a lock, acquires it, or both, through the wait queue.
-pub(crate) static TURN: Script = script!("turn");
+pub(crate) static QUEUE: Script = script!("queue" after concat!(
+    include_str!("scripts/prelude.lua"),
+    function!("exclusive_acquire"),
+    function!("exclusive_release"),
+    function!("shared_acquire"),
+    function!("shared_release"),
+    include_str!("scripts/queue_entries.lua"),
+));
 
 static EXCLUSIVE: Family = Family {
     acquire: script!("exclusive_acquire"),
@@ -76,7 +96,7 @@ pub(crate) fn at_connect() -> impl ExactSizeIterator<Item = &'static Script> {
         &RELEASE,
         &HOLDER,
         &HAND_OVER,
-        &TURN,
+        &QUEUE,
         &EXCLUSIVE.acquire,
         &EXCLUSIVE.release,
         &EXCLUSIVE.extend,

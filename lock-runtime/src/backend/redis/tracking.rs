@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::config::ConnectConfig;
 use super::replay::ReleaseLog;
 use crate::backend::BoxFuture;
-use crate::backend::ticket::{News, Ticket};
+use crate::backend::ticket::News;
 use crate::types::util::lock;
 
 type Watchers = HashMap<Arc<str>, Vec<Subscriber>>;
@@ -41,32 +41,22 @@ pub(crate) struct Tracking {
 }
 
 impl Tracking {
-    /// Starts to watch these keys. With a ticket, the watcher waits for its reservation instead of waking at each
-    /// change.
-    pub(crate) fn watch(self: &Arc<Self>, keys: &[Arc<str>], ticket: Option<&Arc<Ticket>>) -> Changes {
+    /// Starts to watch these keys.
+    pub(crate) fn watch(self: &Arc<Self>, keys: &[Arc<str>]) -> Changes {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let keys: Vec<_> = keys.iter().map(|key| (Arc::clone(key), Arc::<News>::default())).collect();
         let mut watchers = self.watchers();
         for (key, news) in &keys {
             watchers.entry(Arc::clone(key)).or_default().push(Subscriber { id, news: Arc::clone(news) });
         }
-        Changes::Tracked(Watcher { tracking: Arc::clone(self), keys, ticket: ticket.cloned(), id })
+        Changes::Tracked(Watcher { tracking: Arc::clone(self), keys, id })
     }
 
-    /// Handles a queue message: `NUMBER SINCE TOKEN` for a reservation, `free TOKEN` for a lock that is left free,
-    /// and `TOKEN` for a lock that others wait for. Ignores `NUMBER`, which was a timestamp in format 2, and messages
-    /// of other nodes.
+    /// Passes a message to the wait queue, unless it was published by another node.
     pub(crate) fn read(&self, options: &ConnectConfig, message: &[Value]) -> Option<()> {
         let [_, Value::BulkString(message)] = message else { return None };
-        let (queue, message) = (options.queue()?, std::str::from_utf8(message).ok()?);
-        let message = message.strip_prefix(self.node.get()?.as_str())?;
-        let (first, rest) = message.split_once(' ').unwrap_or((message, ""));
-        match (first.parse::<u64>(), rest.split_once(' ')) {
-            (Ok(_), Some((since, token))) => queue.reserve(token, since.parse().ok()?),
-            _ if first == "free" => queue.note_free(rest),
-            _ => queue.note_contended(message, 0),
-        }
-        Some(())
+        let message = std::str::from_utf8(message).ok()?.strip_prefix(self.node.get()?.as_str())?;
+        options.queue()?.on_message(message)
     }
 
     fn notify(&self, key: &str) {
@@ -87,7 +77,6 @@ impl Tracking {
 pub(crate) struct Watcher {
     tracking: Arc<Tracking>,
     keys: Vec<(Arc<str>, Arc<News>)>,
-    ticket: Option<Arc<Ticket>>,
     id: u64,
 }
 
@@ -116,14 +105,17 @@ impl Changes {
     pub(crate) fn key(self, index: usize) -> BoxFuture<'static, ()> {
         let Self::Tracked(watcher) = self else { return self.any_key() };
         Box::pin(async move {
-            let Some((key, news)) = watcher.keys.get(index) else { return };
-            let Some(ticket) = &watcher.ticket else { return news.any().await };
-            if let Some(queued) = watcher.tracking.queued.get() {
-                // If the channel is full, the notification arrives on the ordinary channel.
-                queued.try_send(Arc::clone(key)).ok();
+            if let Some(news) = watcher.news(index) {
+                news.any().await;
             }
-            ticket.worth_asking(news).await;
         })
+    }
+}
+
+impl Watcher {
+    /// Returns the notifications of the key at `index`.
+    pub(crate) fn news(&self, index: usize) -> Option<&News> {
+        self.keys.get(index).map(|(_, news)| &**news)
     }
 }
 
@@ -181,33 +173,14 @@ impl AsyncPushSender for Pushes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::InDoubt;
-    use crate::backend::redis::DialSettings;
-    use crate::backend::ticket::FREE_FOR;
 
     #[test]
     fn dropped_watchers_are_removed() {
         let tracking = Arc::<Tracking>::default();
         for n in 0..1_000 {
             let key: Arc<str> = format!("lock:{n}").into();
-            drop(tracking.watch(&[key], None));
+            drop(tracking.watch(&[key]));
         }
         assert!(tracking.watchers().is_empty());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn free_message_wakes_the_first_waiter() {
-        let options = ConnectConfig::new("redis://localhost".parse().unwrap(), DialSettings::default())
-            .with_wait_queue();
-        let claim = crate::backend::redis::tests::claim("a");
-        let ticket = options.queue().unwrap().register(&claim, &InDoubt::default());
-        let releases = Arc::new(ReleaseLog::new(options.replay_queue()));
-        let pushes =
-            Pushes { tracking: Arc::default(), ended: Arc::default(), options: Arc::new(options), releases };
-        pushes.tracking.node.set(String::new()).unwrap();
-        let woken = pushes.tracking.watch(&claim.keys, Some(&ticket)).key(0);
-        let data = vec![Value::Nil, Value::BulkString(format!("free {}", ticket.token()).into_bytes())];
-        assert!(pushes.send(PushInfo { kind: PushKind::Message, data }).is_ok());
-        assert!(tokio::time::timeout(FREE_FOR * 2, woken).await.is_ok());
     }
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::backend::BoxFuture;
 use crate::backend::tests::{RESPONSE_TIMEOUT, spec};
 use crate::lock::Pending;
-use crate::lock::tests::{KEY, MS, ROUND_TRIP, Reply, Scripted, TTL};
+use crate::lock::tests::{KEY, MS, ROUND_TRIP, Reply, Scripted, TTL, WITH_QUEUE, WITHOUT_QUEUE};
 use crate::types::lease::Loss;
 use crate::types::options::{LockOptions, Mode};
 use crate::types::util::lock;
@@ -64,7 +64,7 @@ async fn a_waiter_uses_the_reply_of_its_handoff() {
         (Reply::Granted, TTL, &[0, 10, 30_020]),
         (Reply::Queued, MS, &[0, 10, 10_021]),
     ] {
-        let (backend, shared) = Scripted::handing_over(HandsOver::AmongProcesses, &[Reply::Granted, reply]);
+        let (backend, shared) = Scripted::handing_over(WITH_QUEUE, &[Reply::Granted, reply]);
         let held = call(&shared, TTL).await.unwrap();
         let next = parked(call(&shared, TTL * 2));
         held.release().await;
@@ -77,7 +77,7 @@ async fn a_waiter_uses_the_reply_of_its_handoff() {
 /// Promise 1.
 #[tokio::test(start_paused = true)]
 async fn a_retained_key_is_not_handed_off() {
-    let (backend, shared) = Scripted::handing_over(HandsOver::AmongProcesses, &[]);
+    let (backend, shared) = Scripted::handing_over(WITH_QUEUE, &[]);
     let held = call_with(&shared, |options| options.hold_at_least = Some(TTL)).await.unwrap();
     let _next = parked(call(&shared, TTL));
     held.release().await;
@@ -87,7 +87,7 @@ async fn a_retained_key_is_not_handed_off() {
 /// Promise 3: the clean-up does not wait until the next caller is polled.
 #[tokio::test(start_paused = true)]
 async fn a_failed_handoff_is_cleaned_up_immediately() {
-    let (_, shared) = Scripted::handing_over(HandsOver::AmongProcesses, &[Reply::Granted, Reply::Gone]);
+    let (_, shared) = Scripted::handing_over(WITH_QUEUE, &[Reply::Granted, Reply::Gone]);
     let held = call(&shared, TTL).await.unwrap();
     let _next = parked(call(&shared, TTL));
     assert!(!shared.worker.is_running());
@@ -111,19 +111,19 @@ async fn a_reservation_is_claimed_with_a_request() {
 #[tokio::test(start_paused = true)]
 async fn a_process_yields_after_its_burst() {
     let (alone, met_others) = (Reply::Granted, Reply::Polled);
-    for (hands_over, first, wait, yields) in [
-        (HandsOver::WithinProcess, met_others, TTL, true),
-        (HandsOver::WithinProcess, met_others, Duration::ZERO, false),
-        (HandsOver::AmongProcesses, met_others, TTL, false),
-        (HandsOver::AmongProcesses, alone, TTL, true),
+    for (queueing, first, wait, yields) in [
+        (WITHOUT_QUEUE, met_others, TTL, true),
+        (WITHOUT_QUEUE, met_others, Duration::ZERO, false),
+        (WITH_QUEUE, met_others, TTL, false),
+        (WITH_QUEUE, alone, TTL, true),
     ] {
-        let (_, shared) = Scripted::handing_over(hands_over, &[first]);
+        let (_, shared) = Scripted::handing_over(queueing, &[first]);
         let held = call(&shared, TTL).await.unwrap();
         sleep(MS * 100).await;
         held.release().await;
         let released = Instant::now();
         let _again = call(&shared, wait).await.unwrap();
-        assert_eq!(released.elapsed() > ROUND_TRIP, yields, "{hands_over:?}, {first:?}, {wait:?}");
+        assert_eq!(released.elapsed() > ROUND_TRIP, yields, "{queueing:?}, {first:?}, {wait:?}");
     }
 }
 
@@ -197,12 +197,12 @@ async fn a_guard_shows_its_key_and_its_token() {
 
 /// Promise 1, promise 10.
 #[tokio::test(start_paused = true)]
-async fn only_a_waiter_for_a_plain_lock_queues_in_redis() {
+async fn every_caller_with_a_wait_queues_in_redis() {
     for (mode, wait, hold_at_least, queues) in [
         (Mode::Exclusive, TTL, None, Queues::Stays),
         (Mode::Exclusive, Duration::ZERO, None, Queues::No),
-        (Mode::Exclusive, TTL, Some(TTL), Queues::No),
-        (Mode::Shared, TTL, None, Queues::No),
+        (Mode::Exclusive, TTL, Some(TTL), Queues::Stays),
+        (Mode::Shared, TTL, None, Queues::Stays),
     ] {
         let (backend, shared) = Scripted::start(&[Reply::Polled]);
         let call = call_with(&shared, |options| {
@@ -221,7 +221,7 @@ async fn only_a_waiter_for_a_plain_lock_queues_in_redis() {
 /// Promise 8: a call that is not queued sends a `SET`, even if other processes were seen.
 #[tokio::test(start_paused = true)]
 async fn a_call_without_wait_watches_only_after_it_was_queued() {
-    let (backend, shared) = Scripted::handing_over(HandsOver::WithinProcess, &[Reply::Polled]);
+    let (backend, shared) = Scripted::handing_over(WITHOUT_QUEUE, &[Reply::Polled]);
     call(&shared, TTL).await.unwrap().release().await;
     lock(&backend.received).clear();
     let [first, queued] = [(); 2].map(|()| parked(call(&shared, Duration::ZERO)));

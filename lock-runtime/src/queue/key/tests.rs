@@ -877,7 +877,7 @@ fn removing_an_old_abandoned_token_keeps_the_newest_ones() {
 #[test]
 fn the_queue_reports_rejections_grants_and_releases_to_its_fairness_state() {
     let mut key = Key::new();
-    let is_alone = |key: &Key| key.queue.fairness.is_some_and(|fairness| fairness.is_alone_now(key.now));
+    let is_alone = |key: &Key| key.queue.fairness.is_some_and(|fairness| !fairness.is_contended(key.now));
     let head = key.head(waiting());
     assert!(is_alone(&key));
     key.queue.on_held(head, None, true, key.now).notify();

@@ -126,7 +126,7 @@ async fn a_release_hands_off_to_the_next_waiter_while_the_burst_lasts() {
 /// Promise 10: other processes need longer to acquire the lock if they poll or if the round trip is long.
 #[tokio::test(start_paused = true)]
 async fn the_yield_after_a_burst_is_longer_with_polling_or_a_long_round_trip() {
-    for (is_notified, round_trip, yields) in [(true, 1, 3), (false, 1, 10), (true, 20, 20)] {
+    for (is_notified, round_trip, yields) in [(true, 1, 4), (false, 1, 10), (true, 20, 20)] {
         let process = Process::new();
         let holder = process.head(&["a"]);
         holder.on_held(0, true, None);
@@ -143,13 +143,13 @@ async fn the_yield_after_a_burst_is_longer_with_polling_or_a_long_round_trip() {
 
 /// Promise 10: during that time, its next callers go directly to the server's queue.
 #[tokio::test(start_paused = true)]
-async fn a_key_counts_as_contended_for_100_ms_after_a_wait_in_the_server_queue() {
+async fn a_key_counts_as_contended_for_a_second_after_a_rejection() {
     let head = Process::new().head(&["a"]);
-    head.fairness(Fairness::on_server_queue);
-    sleep(MS * 99).await;
-    assert!(!head.fairness(|state, now| state.is_alone_now(now)).unwrap());
+    head.fairness(Fairness::on_held);
+    sleep(MS * 999).await;
+    assert!(head.fairness(|state, now| state.is_contended(now)).unwrap());
     sleep(MS).await;
-    assert!(head.fairness(|state, now| state.is_alone_now(now)).unwrap());
+    assert!(!head.fairness(|state, now| state.is_contended(now)).unwrap());
 }
 
 /// Promise 10: only the head waits at the backend. When it is granted the lock, the other readers send concurrently.

@@ -14,39 +14,51 @@ local function held(reply)
   return reply
 end
 
+-- Abandoned tokens are removed only if the lock is granted, because one of them may be the caller's reservation.
+local abandoned, replaced = {}, {}
+for at = 5, #ARGV do
+  abandoned[ARGV[at]] = true
+end
 for i, key in ipairs(KEYS) do
   local kind = redis.call('TYPE', key).ok
-  local is_shared = kind == 'zset' and redis.call('PTTL', key) >= 0
-  if is_shared then
+  if kind == 'zset' and redis.call('PTTL', key) >= 0 then
     redis.call('ZREMRANGEBYSCORE', key, '-inf', ms(now))
-    if #ARGV > 4 then
-      redis.pcall('ZREM', key, unpack(ARGV, 5))
-    end
-  end
-  for at = 5, #ARGV do
-    if kind == 'string' and redis.call('GET', key) == ARGV[at] then
-      redis.call('DEL', key)
-      is_shared, kind = true, 'none'
-    end
-  end
-  if is_shared then
     local retry = retry_if_moved(key)
     if retry then
       return retry
-    elseif limit > 0 and not redis.call('ZSCORE', key, ARGV[1]) and redis.call('ZCARD', key) >= limit then
-      return held({i, redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] - now})
+    elseif limit > 0 and not redis.call('ZSCORE', key, ARGV[1]) then
+      local holders = redis.call('ZCARD', key)
+      for token in pairs(abandoned) do
+        holders = holders - (redis.call('ZSCORE', key, token) and 1 or 0)
+      end
+      if holders >= limit then
+        return held({i, redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] - now})
+      end
     end
   elseif kind == 'string' then
     local holder = redis.call('GET', key)
-    return held({i, redis.call('PTTL', key), #holder, string.sub(holder, 1, 2048)})
+    if not abandoned[holder] then
+      return held({i, redis.call('PTTL', key), #holder, string.sub(holder, 1, 2048)})
+    end
+    replaced[#replaced + 1] = key
   elseif kind ~= 'none' then
     return held({i, redis.call('PTTL', key), kind})
+  end
+end
+for _, key in ipairs(replaced) do
+  redis.call('DEL', key)
+  local retry = retry_if_moved(key)
+  if retry then
+    return retry
   end
 end
 for _, key in ipairs(KEYS) do
   local expiry = redis.call('ZSCORE', key, ARGV[1])
   if not expiry or tonumber(expiry) < now + ARGV[2] then
     redis.call('ZADD', key, ms(now + ARGV[2]), ARGV[1])
+  end
+  if #ARGV > 4 then
+    redis.pcall('ZREM', key, unpack(ARGV, 5))
   end
   local last = tonumber(redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2])
   local reply = redis.pcall('PEXPIREAT', key, ms(last))

@@ -3,6 +3,7 @@
 //! They go through the [wait queue](super) if the connection supports it. Otherwise a release passes the lock to the
 //! next caller of the same process.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::RedisError;
@@ -11,17 +12,18 @@ use tokio::time::Instant;
 
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::Reply;
-use crate::backend::redis::command::Request;
+use crate::backend::redis::command::{Request, Retained};
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::error::{self, ErrorClass, Failure};
 use crate::backend::redis::replicas::Lane;
 use crate::backend::redis::router::Route;
 use crate::backend::redis::timeout::Deadline;
-use crate::backend::redis::wait_queue::{Contention, QueueOp, WaitQueue, Waiter};
-use crate::backend::{AcquireOptions, AcquireReply, Claim, HandedOver, HandsOver, InDoubt, Queues, Released};
-use crate::types::clock::Moment;
+use crate::backend::redis::wait_queue::op::{QueueOp, Waiter, reservation_suffix};
+use crate::backend::redis::wait_queue::{Contention, WaitQueue};
+use crate::backend::{AcquireOptions, AcquireReply, Claim, HandedOver, InDoubt, Queues, Released};
 use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
 use crate::types::key::shares_slot;
+use crate::types::options::Mode;
 
 /// Returns the error if a simpler form of the request may succeed.
 fn needs_fallback(reply: &Result<Reply, Failure>) -> Option<&RedisError> {
@@ -36,26 +38,15 @@ fn needs_fallback(reply: &Result<Reply, Failure>) -> Option<&RedisError> {
 }
 
 impl RedisBackend {
-    pub(crate) fn hands_over_for(&self, claim: &Claim) -> HandsOver {
-        if self.client.router.options().is_some_and(|options| options.replicas().is_some()) {
-            // A grant needs `WAIT`, so it cannot share a command with a release.
-            HandsOver::ToNone
-        } else if self.usable_queue(claim).is_some() {
-            HandsOver::AmongProcesses
-        } else {
-            HandsOver::WithinProcess
-        }
-    }
-
     fn route(&self, claim: &Claim) -> Route {
         Route::to(self.client.router.slot(claim), Lane::Plain)
     }
 
     /// Returns the wait queue if this runtime's connection can use it for the claim.
-    fn usable_queue(&self, claim: &Claim) -> Option<(&WaitQueue, Handle, Connection)> {
+    pub(crate) fn usable_queue(&self, claim: &Claim) -> Option<(&WaitQueue, Handle, Connection)> {
         let router = &self.client.router;
         // In a Cluster, the lock and its queue must share a slot.
-        if router.is_cluster() && !shares_slot(&claim.keys[0]) {
+        if router.is_cluster() && !claim.keys.iter().all(|key| shares_slot(key)) {
             return None;
         }
         let queue = router.wait_queue().filter(|queue| !queue.is_disabled())?;
@@ -64,34 +55,43 @@ impl RedisBackend {
         connection.supports_queue().then_some((queue, runtime, connection))
     }
 
-    /// Returns a release through the queue if the lock has waiters, or if the claim may itself be queued
-    /// (`may_wait`).
+    /// Returns `true` if a release may have to serve waiters, or to remove the claim itself from the queue
+    /// (`may_be_queued`). Readers and permit holders are not told of waiters, so they always check.
+    fn needs_queue(&self, claim: &Claim, may_be_queued: bool) -> bool {
+        let queue = self.client.router.wait_queue();
+        queue.is_some_and(|queue| {
+            may_be_queued || claim.mode != Mode::Exclusive || queue.is_contended(&claim.token)
+        })
+    }
+
+    /// Returns a release through the queue, if that is needed and possible.
     pub(crate) fn queued_release<'a>(
         &'a self,
         claim: &'a Claim,
         keep: Duration,
-        may_wait: bool,
+        may_be_queued: bool,
     ) -> Option<QueueOp<'a>> {
-        let (queue, runtime, _) = self.usable_queue(claim).filter(|_| claim.is_plain() && keep.is_zero())?;
-        let contention = queue.take_contention(&claim.token).map(|lock| lock.since);
-        let since = if may_wait { contention.unwrap_or(0) } else { contention? };
-        Some(QueueOp { queue, runtime, releases: Some(claim), waiter: None, since })
+        let (queue, runtime, _) =
+            self.needs_queue(claim, may_be_queued).then(|| self.usable_queue(claim))??;
+        let since = queue.take_contention(&claim.token).map_or(0, |lock| lock.since);
+        let releases = Some((&*claim.token, Retained::new(keep)));
+        Some(QueueOp { queue, runtime, claim, releases, waiter: None, may_be_queued, since })
     }
 
     /// Executes a queue operation. Returns `None` if the caller must continue without the queue.
     async fn execute_queue_op(
         &self,
-        claim: &Claim,
         op: &QueueOp<'_>,
         in_doubt: &InDoubt,
         deadline: Deadline,
     ) -> Option<Result<Reply, Failure>> {
-        let watched = if op.waiter.is_some() { &*claim.keys } else { &[] };
-        let ticket = op.waiter.as_ref().filter(|waiter| waiter.waits).map(|waiter| waiter.ticket);
+        let options = op.waiter.as_ref().map(|waiter| waiter.options).unwrap_or_default();
+        let watched = if options.watch { &*op.claim.keys } else { &[] };
+        let ticket = op.ticket().filter(|_| options.queues == Queues::Stays);
         if let Some(ticket) = ticket {
             ticket.note_request(true);
         }
-        let reply = self.client.execute(Request::queue_op(claim, op), in_doubt, watched, deadline).await;
+        let reply = self.client.execute(Request::queue_op(op), in_doubt, watched, deadline).await;
         if let (Some(ticket), Err(Failure::Reply(_))) = (ticket, &reply) {
             ticket.note_request(false);
         }
@@ -102,20 +102,35 @@ impl RedisBackend {
         None
     }
 
+    /// Returns the outcome of a queue operation's attempt, and listens for the lock if the caller is now queued.
+    fn queue_attempt(&self, op: &QueueOp<'_>, reply: &mut Reply) -> Result<Option<AcquireReply>, StoreError> {
+        let attempt = op.attempt(&reply.value, reply.changed.take())?;
+        if let Some(AcquireReply::Held { key, watch }) = &attempt
+            && let Some(key) = op.claim.keys.get(*key).filter(|_| watch.is_queued)
+            && let Some((.., connection)) = self.usable_queue(op.claim)
+        {
+            connection.listen_for(key);
+        }
+        Ok(attempt)
+    }
+
     /// Sends a release, through the queue if necessary.
     pub(crate) async fn execute_release(
         &self,
         claim: &Claim,
         keep: Duration,
-        may_wait: bool,
+        may_be_queued: bool,
         sent: &InDoubt,
     ) -> Result<Reply, Failure> {
-        let queue = self.client.router.wait_queue();
-        if queue.is_some_and(|queue| may_wait || queue.is_contended(&claim.token)) {
+        let reply = if self.needs_queue(claim, may_be_queued) {
             // Boxed, so that it does not enlarge the future of an uncontended release.
-            return Box::pin(self.release_through_queue(claim, keep, may_wait, sent)).await;
-        }
-        self.execute(Request::release(claim, keep), sent).await
+            Box::pin(self.release_through_queue(claim, keep, may_be_queued, sent)).await
+        } else {
+            self.execute(Request::release(claim, keep), sent).await
+        };
+        // The notification of a waiter may have crossed the release.
+        self.client.router.wait_queue().and_then(|queue| queue.take_contention(&claim.token));
+        reply
     }
 
     /// Releases through the queue, or without it if Redis rejects that. All steps share one response timeout.
@@ -123,44 +138,70 @@ impl RedisBackend {
         &self,
         claim: &Claim,
         keep: Duration,
-        may_wait: bool,
+        may_be_queued: bool,
         sent: &InDoubt,
     ) -> Result<Reply, Failure> {
-        let deadline = self.client.deadline();
+        let (deadline, release) = (self.client.deadline(), Request::release(claim, keep));
         // Whether the queue can be used is known only once there is a connection.
         self.client.router.connection(&self.route(claim), deadline, None).await?;
-        if let Some(op) = self.queued_release(claim, keep, may_wait)
-            && let Some(reply) = self.execute_queue_op(claim, &op, sent, deadline).await
+        if let Some(op) = self.queued_release(claim, keep, may_be_queued)
+            && let Some(reply) = self.execute_queue_op(&op, sent, deadline).await
         {
             return reply;
         }
-        self.client.execute(Request::release(claim, keep), sent, &[], deadline).await
+        self.client.execute(release, sent, &[], deadline).await
     }
 
-    /// Makes an attempt that joins the queue if the lock is held. Returns `None` if the queue cannot be used.
+    /// Makes an attempt through the queue, or without it if it cannot be used. All steps share one response timeout.
     pub(crate) async fn acquire_queued(
         &self,
         claim: &Claim,
         options: AcquireOptions<'_>,
         in_doubt: &InDoubt,
-    ) -> Option<Result<AcquireReply, StoreError>> {
-        let (queue, runtime, connection) = self.usable_queue(claim)?;
-        // If tracking is not confirmed quickly, the caller continues without the queue, under a new deadline.
-        if !connection.gets_pushes(Instant::now() + self.client.response_timeout / 4).await {
-            if !connection.supports_queue() {
-                queue.disable(StoreError::new(StoreErrorKind::Refused, "the server rejects CLIENT TRACKING"));
-            }
-            return None;
+    ) -> Result<AcquireReply, StoreError> {
+        let deadline = self.client.deadline();
+        if let Some(op) = self.queued_attempt(claim, options, in_doubt, deadline).await?
+            && let Some(reply) = self.execute_queue_op(&op, in_doubt, deadline).await
+            && let Some(attempt) = self.queue_attempt(&op, &mut reply?)?
+        {
+            return Ok(attempt);
         }
-        let ticket = &queue.register(claim, in_doubt);
-        let (requested_at, waits) = (Moment::now(), options.queues == Queues::Stays);
-        let waiter =
-            Some(Waiter { claim, ticket, requested_at, waits, give_up: options.give_up, dead: options.dead });
-        let since = ticket.take_reservation().unwrap_or(0);
-        let op = QueueOp { queue, runtime, releases: None, waiter, since };
-        let reply = self.execute_queue_op(claim, &op, in_doubt, self.client.deadline()).await?;
-        let attempt = reply.map_err(StoreError::from);
-        attempt.and_then(|Reply { value, changed, .. }| op.attempt(&value, changed)).transpose()
+        // The lock may have been reserved for the caller while it could still use the queue.
+        let reservation = in_doubt.ticket().map(|_| format!("{}{}", claim.token, reservation_suffix(claim)));
+        let dead: Vec<_> = options.dead.iter().cloned().chain(reservation.map(Arc::from)).collect();
+        self.acquire_directly(claim, AcquireOptions { dead: &dead, ..options }, in_doubt, deadline).await
+    }
+
+    /// Returns an attempt through the queue, if that is possible.
+    async fn queued_attempt<'a>(
+        &'a self,
+        claim: &'a Claim,
+        options: AcquireOptions<'a>,
+        in_doubt: &InDoubt,
+        deadline: Deadline,
+    ) -> Result<Option<QueueOp<'a>>, StoreError> {
+        if self.client.router.wait_queue().is_some() {
+            self.client.router.connection(&self.route(claim), deadline, None).await?;
+        }
+        let Some((queue, runtime, connection)) = self.usable_queue(claim) else { return Ok(None) };
+        let (mut ticket, mut may_be_queued) = (None, false);
+        if options.queues != Queues::No {
+            // If tracking is not confirmed quickly, the caller continues without the queue.
+            if !connection.gets_pushes(Instant::now() + self.client.response_timeout / 4).await {
+                if !connection.supports_queue() {
+                    queue.disable(StoreError::new(
+                        StoreErrorKind::Refused,
+                        "the server rejects CLIENT TRACKING",
+                    ));
+                }
+                return Ok(None);
+            }
+            let registered = queue.register(claim, in_doubt);
+            (ticket, may_be_queued) = (Some(registered.0), registered.1);
+        }
+        let since = ticket.as_ref().and_then(|ticket| ticket.take_reservation()).unwrap_or(0);
+        let waiter = Some(Waiter { ticket, options, requested_at: Instant::now() });
+        Ok(Some(QueueOp { queue, runtime, claim, releases: None, waiter, may_be_queued, since }))
     }
 
     /// Passes the lock to the next caller of this process, without checking the queue.
@@ -210,43 +251,32 @@ impl RedisBackend {
             }
             return Ok(handed);
         }
+        let (ticket, may_be_queued) = queue.register(next, in_doubt);
+        let options =
+            AcquireOptions { watch: true, give_up, queues: Queues::Stays, ..AcquireOptions::default() };
+        let waiter = Some(Waiter { ticket: Some(ticket), options, requested_at: Instant::now() });
+        let releases = Some((&*claim.token, Retained::new(Duration::ZERO)));
         let since = contention.map_or(0, |lock| lock.since);
+        let op = QueueOp { queue, runtime, claim: next, releases, waiter, may_be_queued, since };
         // Boxed, so that it does not enlarge the future of a local hand-off.
-        Box::pin(self.hand_off_through_queue(claim, next, give_up, in_doubt, (queue, runtime), since)).await
+        Box::pin(self.hand_off_through_queue(claim, op, in_doubt)).await
     }
 
     async fn hand_off_through_queue(
         &self,
         claim: &Claim,
-        next: &Claim,
-        give_up: Option<Instant>,
+        op: QueueOp<'_>,
         in_doubt: &InDoubt,
-        (queue, runtime): (&WaitQueue, Handle),
-        since: u64,
     ) -> Result<HandedOver, Failure> {
-        let ticket = &queue.register(next, in_doubt);
-        let waiter = Some(Waiter {
-            claim: next,
-            ticket,
-            requested_at: Moment::now(),
-            waits: true,
-            give_up,
-            dead: &[],
-        });
-        let op = QueueOp { queue, runtime, releases: Some(claim), waiter, since };
-        match self.execute_queue_op(claim, &op, in_doubt, self.client.deadline()).await {
-            None => self.release_only(claim, in_doubt).await,
-            Some(reply) => {
-                let Reply { value, changed, maybe_duplicate, .. } = reply?;
-                match op.attempt(&value, changed)? {
-                    Some(attempt) => Ok(HandedOver { released: Released::Done, next: Some(attempt) }),
-                    None => Ok(HandedOver {
-                        released: self.found_instead(claim, 0, maybe_duplicate).await?,
-                        next: None,
-                    }),
-                }
-            }
-        }
+        let Some(reply) = self.execute_queue_op(&op, in_doubt, self.client.deadline()).await else {
+            return self.release_only(claim, in_doubt).await;
+        };
+        op.queue.take_contention(&claim.token);
+        let mut reply = reply?;
+        Ok(match self.queue_attempt(&op, &mut reply)? {
+            None => HandedOver { released: self.released(claim, Ok(reply), in_doubt).await?, next: None },
+            next => HandedOver { released: Released::Done, next },
+        })
     }
 }
 

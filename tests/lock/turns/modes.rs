@@ -1,0 +1,270 @@
+//! Every kind of lock waits in the same queue.
+//!
+//! Promise 10, promise 12.
+
+use lock_runtime::LockRequest;
+use tests::cluster::ClusterSet;
+use tests::sentinels::{has_replicas, is_synchronized};
+
+use super::*;
+
+type Kind = fn(&LockManager) -> LockRequest;
+
+const WRITER: Kind = |locks| locks.lock("order:1", TTL);
+const READER: Kind = |locks| locks.lock("order:1", TTL).shared();
+const ONE_OF_TWO: Kind = |locks| locks.lock("order:1", TTL).permits(2);
+const BOTH_ORDERS: Kind = |locks| locks.lock_all(["order:1", "order:2"], TTL);
+/// The kinds that admit one holder at a time.
+const ONE_AT_A_TIME: [(&str, Kind); 5] = [
+    ("plain", WRITER),
+    ("fenced", |locks| locks.lock("order:1", TTL).fenced()),
+    ("permits", |locks| locks.lock("order:1", TTL).permits(1)),
+    ("hold_at_least", |locks| locks.lock("order:1", TTL).hold_at_least(Duration::from_millis(50))),
+    ("several keys", |locks| locks.lock_all(["order:1", "{lock:order:1}:items"], TTL)),
+];
+
+/// Starts a caller and waits until it has joined the queue on `server`.
+async fn join(server: &RedisServer, request: LockRequest) -> Taking {
+    let length = async || server.call::<i64>(&["LLEN", QUEUE]).await;
+    let (before, waiter) = (length().await, tokio::spawn(request.wait(PATIENCE * 3).acquire()));
+    eventually("the caller is queued", PATIENCE, async || length().await > before).await;
+    waiter
+}
+
+impl<const N: usize> Processes<N> {
+    async fn join(&self, process: usize, kind: Kind) -> Taking {
+        join(&self.server, kind(&self.locks[process])).await
+    }
+}
+
+async fn granted(waiter: Taking) -> LockGuard {
+    // Far less than a ttl, or than the time after which a waiter retries by itself.
+    tokio::time::timeout(PATIENCE / 2, waiter).await.expect("the waiter is served").unwrap().unwrap()
+}
+
+/// Queues all managers but the first, and checks that they are served in order with their full ttl.
+async fn assert_fifo(server: &RedisServer, managers: &[LockManager], (name, kind): (&str, Kind)) {
+    let mut guard = kind(&managers[0]).acquire().await.unwrap();
+    let mut waiters = Vec::new();
+    for locks in &managers[1..] {
+        waiters.push(join(server, kind(locks)).await);
+    }
+    for waiter in waiters {
+        assert!(!waiter.is_finished(), "{name}");
+        let fence = guard.fence();
+        release(guard).await;
+        guard = granted(waiter).await;
+        assert!(guard.remaining() > TTL / 2 && server.pttl(KEY).await > 15_000, "{name}");
+        assert!(fence.is_none() || guard.fence() > fence, "{name}: {:?} after {fence:?}", guard.fence());
+    }
+    release(guard).await;
+    eventually("the lock is free", PATIENCE, async || !server.exists(KEY).await).await;
+    assert!(!server.exists(QUEUE).await, "{name}");
+}
+
+#[tokio::test]
+async fn processes_are_served_in_order_on_one_server() {
+    let five = Processes::<5>::patient().await;
+    for kind in ONE_AT_A_TIME {
+        assert_fifo(&five.server, &five.locks, kind).await;
+    }
+}
+
+#[tokio::test]
+async fn processes_are_served_in_order_in_a_cluster() {
+    let cluster = ClusterSet::start_small().await;
+    let mut managers = Vec::new();
+    for _ in 0..4 {
+        managers.push(patient().connect(&cluster.url()).await.unwrap());
+    }
+    for kind in ONE_AT_A_TIME {
+        assert_fifo(cluster.owner_of(KEY).await, &managers, kind).await;
+    }
+}
+
+/// Promise 11: a claim waits for replicas like any other acquisition.
+#[tokio::test]
+async fn claims_are_acknowledged_by_replicas() {
+    let primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await;
+    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]).await;
+    eventually("the replica is synchronized", PATIENCE * 3, async || is_synchronized(&replica).await).await;
+    has_replicas(&primary, 1).await;
+    let mut managers = Vec::new();
+    for within in [PATIENCE / 4, PATIENCE / 4, PATIENCE / 4, Duration::from_millis(100)] {
+        managers.push(patient().replicas(1).replicas_within(within).connect(&primary.url()).await.unwrap());
+    }
+    for kind in ONE_AT_A_TIME {
+        assert_fifo(&primary, &managers[..3], kind).await;
+    }
+    let held = WRITER(&managers[0]).acquire().await.unwrap();
+    let waiter = join(&primary, WRITER(&managers[3])).await;
+    replica.call::<()>(&["REPLICAOF", "NO", "ONE"]).await;
+    release(held).await;
+    assert!(waiter.await.unwrap().unwrap_err().is_unavailable());
+}
+
+#[tokio::test]
+async fn a_release_does_not_wake_the_waiters_behind_the_standbys() {
+    // A waiter retries by itself if its turn is more than a second overdue, which a busy machine can cause.
+    for (name, kind) in ONE_AT_A_TIME {
+        let six = Processes::<6>::patient().await;
+        let held = kind(&six.locks[0]).acquire().await.unwrap();
+        let first = six.join(1, kind).await;
+        for process in 2..6 {
+            six.join(process, kind).await;
+        }
+        six.hears(0).await;
+        six.turns();
+        let began = Instant::now();
+        release(held).await;
+        let _guard = granted(first).await;
+        for process in 4..6 {
+            six.hears(process).await;
+        }
+        let requests = six.turns();
+        assert!(requests[4..] == [0, 0] || began.elapsed() > Duration::from_secs(1), "{name}: {requests:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_writer_holds_back_new_readers() {
+    let three = Processes::<3>::patient().await;
+    let reading = READER(&three.locks[0]).acquire().await.unwrap();
+    let writer = three.join(1, WRITER).await;
+    for locks in [&three.locks[0], &three.locks[2]] {
+        assert!(READER(locks).acquire().await.unwrap_err().is_busy());
+    }
+    let reader = three.join(2, READER).await;
+    release(reading).await;
+    let writing = granted(writer).await;
+    assert!(!reader.is_finished());
+    release(writing).await;
+    release(granted(reader).await).await;
+    three.is_clean().await;
+}
+
+#[tokio::test]
+async fn readers_at_the_head_enter_together() {
+    let six = Processes::<6>::patient().await;
+    let held = six.held().await;
+    let readers = [six.join(1, READER).await, six.join(2, READER).await, six.join(3, READER).await];
+    let (writer, last) = (six.join(4, WRITER).await, six.join(5, READER).await);
+    release(held).await;
+    let mut reading = Vec::new();
+    for reader in readers {
+        reading.push(granted(reader).await);
+    }
+    for guard in reading {
+        assert!(!writer.is_finished() && !last.is_finished());
+        release(guard).await;
+    }
+    release(granted(writer).await).await;
+    release(granted(last).await).await;
+    six.is_clean().await;
+}
+
+#[tokio::test]
+async fn each_freed_permit_goes_to_the_next_waiter() {
+    let three = Processes::<3>::patient().await;
+    let take = async || ONE_OF_TWO(&three.locks[0]).acquire().await;
+    let (one, other) = (take().await.unwrap(), take().await.unwrap());
+    let (first, second) = (three.join(1, ONE_OF_TWO).await, three.join(2, ONE_OF_TWO).await);
+    release(one).await;
+    assert!(take().await.unwrap_err().is_busy());
+    let first = granted(first).await;
+    assert!(!second.is_finished());
+    release(other).await;
+    release(granted(second).await).await;
+    release(first).await;
+    three.is_clean().await;
+}
+
+#[tokio::test]
+async fn a_writer_that_leaves_admits_the_readers_behind_it() {
+    let three = Processes::<3>::patient().await;
+    let _reading = READER(&three.locks[0]).acquire().await.unwrap();
+    let (writer, reader) = (three.join(1, WRITER).await, three.join(2, READER).await);
+    writer.abort();
+    release(granted(reader).await).await;
+}
+
+#[tokio::test]
+async fn a_dead_or_overdue_writer_does_not_hold_back_readers() {
+    let two = Processes::<2>::patient().await;
+    let _reading = READER(&two.locks[0]).acquire().await.unwrap();
+    let channels: Vec<String> = two.server.call(&["PUBSUB", "CHANNELS", "queue:*:*"]).await;
+    for (channel, deadline) in [("queue:00000000:1", "99999999999999"), (&*channels[0], "1")] {
+        let entry = format!("{channel} {deadline} writer reserved exclusive 1");
+        two.server.call::<()>(&["RPUSH", QUEUE, &entry]).await;
+        release(READER(&two.locks[1]).acquire().await.unwrap()).await;
+        assert!(!two.server.exists(QUEUE).await);
+    }
+}
+
+#[tokio::test]
+async fn stalled_waiters_cost_one_reservation_each() {
+    for kind in [WRITER, ONE_AT_A_TIME[2].1] {
+        let five = Processes::<5>::patient().await;
+        let held = kind(&five.locks[0]).acquire().await.unwrap();
+        for process in 1..4 {
+            five.join(process, kind).await;
+            five.hears(process).await;
+            five.proxies[process].requests(Flow::Hold);
+        }
+        let last = five.join(4, kind).await;
+        five.hears(0).await;
+        release(held).await;
+        assert!(granted(last).await.remaining() > TTL / 2);
+    }
+}
+
+/// Commit 408c863 reserves a lock as a string, whatever its first waiter wants.
+#[tokio::test]
+async fn readers_claim_a_reservation_of_format_2() {
+    let three = Processes::<3>::patient().await;
+    three.server.set_px(KEY, "an earlier version", 60_000).await;
+    let readers = [three.join(1, READER).await, three.join(2, READER).await];
+    let reserve = "local channel, value = string.match(redis.call('LPOP', KEYS[2]), '^(%S+) %d+ (.*)$') \
+                   redis.call('SET', KEYS[1], value, 'PX', 60000) redis.call('PUBLISH', channel, '1 1 ' .. value)";
+    three.server.call::<()>(&["EVAL", reserve, "2", KEY, QUEUE]).await;
+    let mut reading = Vec::new();
+    for reader in readers {
+        reading.push(granted(reader).await);
+    }
+    assert_eq!(three.server.call::<i64>(&["ZCARD", KEY]).await, 2);
+}
+
+#[tokio::test]
+async fn a_caller_of_several_keys_holds_back_newcomers_but_not_the_holder_of_another_key() {
+    let three = Processes::<3>::patient().await;
+    let first = three.held().await;
+    let second = three.locks[1].lock("order:2", TTL).acquire().await.unwrap();
+    let both = three.join(2, BOTH_ORDERS).await;
+    three.hears(0).await;
+    let monitor = Monitor::attach(&three.server);
+    release(first).await;
+    let reserves =
+        |command: &Executed| command.is("SET") && command.args[2].ends_with(" reserved exclusive 2");
+    assert_eq!(monitor.wait_for(reserves).await.args[1], KEY);
+    // The holder of the second key now needs the first one too.
+    let first = granted(waiting(&three.locks[1])).await;
+    assert!(!both.is_finished());
+    release(first).await;
+    release(second).await;
+    release(granted(both).await).await;
+    three.is_clean().await;
+}
+
+#[tokio::test]
+async fn callers_of_overlapping_keys_do_not_wait_for_each_other() {
+    let three = Processes::<3>::patient().await;
+    let work = async |process: usize, keys: [&str; 2]| {
+        for _ in 0..50 {
+            let guard = three.locks[process].lock_all(keys, TTL).wait(PATIENCE).acquire().await.unwrap();
+            tokio::task::yield_now().await;
+            release(guard).await;
+        }
+    };
+    tokio::join!(work(0, ["a", "b"]), work(1, ["b", "c"]), work(2, ["a", "c"]));
+    three.is_clean().await;
+}
