@@ -191,16 +191,14 @@ pub(crate) enum DetachedOutcome {
     Done,
     /// The reply to the first attempt showed that a key did not hold the token.
     Lost,
-    /// No reply can arrive any more. The release may have been executed.
+    /// The reply was lost or is overdue. The release may have been executed.
     Unanswered,
     /// The release was not sent or not executed.
     Unsent,
-    /// The reply is overdue but may still arrive. The lock must be released in another way.
-    Overdue,
 }
 
-/// Receives the outcome. It is called once, and again if the first outcome was [`DetachedOutcome::Overdue`].
-pub(crate) type OnDetached = Box<dyn FnMut(DetachedOutcome) + Send>;
+/// Receives the outcome of a detached release.
+pub(crate) type OnDetached = Box<dyn FnOnce(DetachedOutcome) + Send>;
 
 /// Stores locks. Each method changes a key only while it holds the claim's token or an abandoned token.
 pub(crate) trait Backend: Any + Send + Sync {
@@ -293,7 +291,7 @@ pub(crate) trait Backend: Any + Send + Sync {
 
     /// Releases without waiting for the reply. When this returns, either the request is queued or `on_done` was called
     /// with `Unsent`. `on_done` is dropped when no reply can arrive any more.
-    fn release_detached(&self, _claim: &Claim, _keep: Duration, mut on_done: OnDetached) {
+    fn release_detached(&self, _claim: &Claim, _keep: Duration, on_done: OnDetached) {
         on_done(DetachedOutcome::Unsent);
     }
 

@@ -212,7 +212,7 @@ impl Unawaited {
             }
             // The retry finds out who holds the key.
             DetachedOutcome::Lost => release.found_lost = true,
-            DetachedOutcome::Unanswered | DetachedOutcome::Overdue => release.is_unconfirmed = true,
+            DetachedOutcome::Unanswered => release.is_unconfirmed = true,
             DetachedOutcome::Unsent => {}
         }
         Arc::clone(&release.lease.shared).spawn(release.retry(pending));

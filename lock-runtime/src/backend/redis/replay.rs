@@ -140,13 +140,10 @@ impl PendingRelease {
     }
 
     /// Wraps the callback of an unawaited release, so that it is logged if it succeeds.
-    pub(crate) fn detached(self, claim: Claim, mut on_done: OnDetached) -> OnDetached {
-        let mut pending_release = Some((self, claim));
+    pub(crate) fn detached(self, claim: Claim, on_done: OnDetached) -> OnDetached {
         Box::new(move |outcome| {
-            if outcome == DetachedOutcome::Done
-                && let Some((pending_release, claim)) = pending_release.take()
-            {
-                pending_release.complete(claim);
+            if outcome == DetachedOutcome::Done {
+                self.complete(claim);
             }
             on_done(outcome);
         })

@@ -351,7 +351,7 @@ async fn unawaited_release_is_overdue_well_before_the_timeout() {
     release.mark_sent();
     tokio::spawn(backend.serve().unwrap());
     assert!(timeout(within / 8, outcomes.recv()).await.is_err(), "the server has time to answer");
-    assert!(matches!(timeout(within / 4, outcomes.recv()).await, Ok(Some(DetachedOutcome::Overdue))));
+    assert!(matches!(timeout(within / 4, outcomes.recv()).await, Ok(Some(DetachedOutcome::Unanswered))));
 }
 
 #[tokio::test]

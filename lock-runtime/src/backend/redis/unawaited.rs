@@ -30,63 +30,24 @@ pub(crate) struct Unawaited(Arc<OpenRelease>);
 
 /// The state that the sender and the sweep share.
 struct OpenRelease {
-    callback: Mutex<Callback>,
+    /// Taken by whichever of the two first knows an outcome.
+    on_done: Mutex<Option<OnDetached>>,
     /// The release has been handed to its connection.
     sent: AtomicBool,
 }
 
-enum Callback {
-    Ready(OnDetached),
-    /// The sweep is running the callback. If the release ends meanwhile, the sweep then reports the outcome too.
-    Running {
-        has_ended: bool,
-        outcome: Option<DetachedOutcome>,
-    },
-    Ended,
-}
-
 impl OpenRelease {
+    /// Reports the outcome, or only drops the callback for `None`.
     fn end(&self, outcome: Option<DetachedOutcome>) {
-        let mut callback = lock(&self.callback);
-        match &mut *callback {
-            Callback::Ready(_) => {
-                let ready = std::mem::replace(&mut *callback, Callback::Ended);
-                drop(callback);
-                if let (Callback::Ready(mut on_done), Some(outcome)) = (ready, outcome) {
-                    on_done(outcome);
-                }
-            }
-            Callback::Running { has_ended, outcome: known } => {
-                *has_ended = true;
-                *known = known.or(outcome);
-            }
-            Callback::Ended => {}
-        }
-    }
-
-    /// Reports the release as overdue. Its reply may still arrive.
-    fn report_overdue(&self) {
-        let running = Callback::Running { has_ended: false, outcome: None };
-        let mut callback = lock(&self.callback);
-        let Callback::Ready(_) = &*callback else { return };
-        let Callback::Ready(mut on_done) = std::mem::replace(&mut *callback, running) else { return };
-        // Unlock first: the callback sends another release.
-        drop(callback);
-        on_done(DetachedOutcome::Overdue);
-        let mut callback = lock(&self.callback);
-        if let Callback::Running { has_ended: true, outcome } = *callback {
-            *callback = Callback::Ended;
-            drop(callback);
-            if let Some(outcome) = outcome {
-                on_done(outcome);
-            }
-        } else {
-            *callback = Callback::Ready(on_done);
+        // Unlocks first, because the callback may send another release.
+        let on_done = lock(&self.on_done).take();
+        if let Some((on_done, outcome)) = on_done.zip(outcome) {
+            on_done(outcome);
         }
     }
 
     fn has_ended(&self) -> bool {
-        matches!(*lock(&self.callback), Callback::Ended)
+        lock(&self.on_done).is_none()
     }
 }
 
@@ -119,10 +80,8 @@ pub(crate) struct UnawaitedReleases {
 
 impl UnawaitedReleases {
     pub(crate) fn begin(&self, on_done: OnDetached) -> Unawaited {
-        let release = Arc::new(OpenRelease {
-            callback: Mutex::new(Callback::Ready(on_done)),
-            sent: AtomicBool::new(false),
-        });
+        let release =
+            Arc::new(OpenRelease { on_done: Mutex::new(Some(on_done)), sent: AtomicBool::new(false) });
         let mut open = self.open();
         // Bounds the list even if no thread is sweeping it.
         if open.len() == open.capacity() {
@@ -178,7 +137,7 @@ impl UnawaitedReleases {
         drop(open);
         // Outside the list's lock, which the callbacks need.
         for release in overdue {
-            release.report_overdue();
+            release.end(Some(DetachedOutcome::Unanswered));
         }
         any
     }
@@ -192,46 +151,6 @@ impl UnawaitedReleases {
 mod tests {
     use super::*;
 
-    fn release() -> (Unawaited, Arc<Mutex<Vec<DetachedOutcome>>>) {
-        let outcomes = Arc::<Mutex<Vec<_>>>::default();
-        let seen = Arc::clone(&outcomes);
-        let on_done: OnDetached = Box::new(move |outcome| lock(&seen).push(outcome));
-        (UnawaitedReleases::default().begin(on_done), outcomes)
-    }
-
-    #[test]
-    fn reply_during_the_overdue_report_is_delivered() {
-        let (detached, outcomes) = release();
-        detached.0.report_overdue();
-        detached.finish(DetachedOutcome::Done);
-        assert!(*lock(&outcomes) == [DetachedOutcome::Overdue, DetachedOutcome::Done]);
-
-        let pending = Arc::<Mutex<Option<Unawaited>>>::default();
-        let seen = Arc::<Mutex<Vec<_>>>::default();
-        let (answers, outcomes) = (Arc::clone(&pending), Arc::clone(&seen));
-        let on_done: OnDetached = Box::new(move |outcome| {
-            lock(&outcomes).push(outcome);
-            if let Some(detached) = lock(&answers).take() {
-                detached.finish(DetachedOutcome::Done);
-            }
-        });
-        let detached = UnawaitedReleases::default().begin(on_done);
-        let open = Arc::clone(&detached.0);
-        *lock(&pending) = Some(detached);
-        open.report_overdue();
-        assert!(*lock(&seen) == [DetachedOutcome::Overdue, DetachedOutcome::Done]);
-        assert!(open.has_ended());
-    }
-
-    #[test]
-    fn dropped_release_is_never_overdue() {
-        let (detached, outcomes) = release();
-        let open = Arc::clone(&detached.0);
-        drop(detached);
-        open.report_overdue();
-        assert!(open.has_ended() && lock(&outcomes).is_empty());
-    }
-
     #[tokio::test(start_paused = true)]
     async fn unsent_releases_become_overdue_and_finished_ones_are_pruned() {
         let (releases, outcomes) = (UnawaitedReleases::default(), Arc::<Mutex<Vec<_>>>::default());
@@ -243,7 +162,7 @@ mod tests {
         (0..1_000).for_each(|_| drop(begin()));
         assert!(releases.open().len() < 100);
         tokio::time::timeout(CHECK_INTERVAL * 3, releases.watch(Duration::MAX)).await.unwrap_err();
-        assert!(*lock(&outcomes) == [DetachedOutcome::Overdue; 10]);
+        assert!(*lock(&outcomes) == [DetachedOutcome::Unanswered; 10]);
     }
 
     #[tokio::test(start_paused = true)]
