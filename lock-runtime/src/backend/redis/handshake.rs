@@ -109,8 +109,9 @@ impl Handshake {
             replication.check(&mut connection).await.map_err(|error| error.at(address))?;
         }
         let health = Arc::new(Health::new(ended, tracking, Arc::clone(&self.server)));
-        let pipeliner = Arc::new(Pipeliner::new(self.replication.clone()));
-        let mut tasks = Vec::from(pipeliner.spawn(connection.clone(), Arc::clone(&health), runtime));
+        let pipeliner =
+            Arc::new(Pipeliner::new(connection.clone(), Arc::clone(&health), self.replication.clone()));
+        let mut tasks = Vec::from(pipeliner.spawn(runtime));
         tasks.extend(valid_for.map(|valid| self.spawn_reauth(&connection, valid, &health, runtime)));
         tasks.extend(self.shard_listener(address, channels.as_ref()).map(|shard| shard.spawn(runtime)));
         let is_subscribed = Arc::new(AtomicBool::new(subscribed == Some(true)));

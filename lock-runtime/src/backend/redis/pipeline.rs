@@ -5,14 +5,17 @@
 //! 1. A caller appends its command to the last batch and wakes the writer task.
 //! 2. If other callers are active, the writer yields once so that their commands join the batch.
 //! 3. The writer hands each batch to the connection as one pipeline, without waiting for earlier replies.
-//! 4. It distributes the replies, oldest batch first.
+//! 4. It distributes the replies, oldest batch first and one batch at a time. The next commands of those callers are
+//!    written before more callers run, so that the process and the server work at the same time.
+//!
+//! A lone caller bypasses the empty queue, which saves two task switches for each command.
 //!
 //! With `.replicas(n)`, a batch ends in one `WAIT`. That blocks the connection, so only one batch is in flight at a time.
 //!
 //! # Invariants
 //!
-//! - Commands are written in the order in which they were queued, even if the caller has gone. Cleanup relies on this: a
-//!   release that is queued after an acquisition is executed after it.
+//! - Commands are written in the order in which they were submitted. Cleanup relies on this: a release that is queued
+//!   after an acquisition is executed after it.
 //! - `ASKING` and its command are in the same batch, so no other command can come between them.
 //! - No timer runs here. Deadlines belong to the [`client`](super::client).
 
@@ -41,12 +44,16 @@ use crate::types::util::lock;
 
 /// Batches are short, so that some callers can run while the server works on the commands of others.
 const MAX_BATCH: usize = 24;
+/// The writer yields after delivering this many replies.
+const PORTION: usize = 16;
+/// After this many portions, all replies are delivered at once. On a busy runtime, they would otherwise pile up.
+const MAX_DEFERRALS: u32 = 8;
 /// Batches that end in `WAIT` are sent one at a time, so they are long.
 const MAX_REPLICATED_BATCH: usize = 4096;
 /// The capacity of the `redis` crate's channel to its connection task.
 pub(crate) const CHANNEL_CAPACITY: usize = 1024;
-/// Keeps that channel from filling up. A batch that had to wait for room could be overtaken by the next one.
-const MAX_IN_FLIGHT: usize = CHANNEL_CAPACITY / 2;
+/// Keeps that channel from filling up, even with a bypass after each batch. A batch that had to wait for room could be overtaken by the next one.
+const MAX_IN_FLIGHT: usize = CHANNEL_CAPACITY / 3;
 
 /// The commands that accompany a command.
 #[derive(Debug, Clone, Copy, Default)]
@@ -60,6 +67,8 @@ pub(crate) struct Framing {
 }
 
 pub(crate) struct Pipeliner {
+    connection: MultiplexedConnection,
+    health: Arc<Health>,
     queue: Mutex<Queue>,
     /// The number of callers that are waiting for a reply.
     callers: AtomicUsize,
@@ -73,7 +82,10 @@ struct Queue {
     batches: VecDeque<Batch>,
     /// The size of the previous batch, used to preallocate the next one.
     last_size: usize,
+    /// Set only while the writer has written every batch.
     writer: Option<Waker>,
+    /// A command has bypassed the queue since the last batch, and has no reply.
+    is_bypassed: bool,
     is_closed: bool,
 }
 
@@ -100,7 +112,7 @@ impl Recipient {
 }
 
 /// Counts a waiting caller until it is dropped.
-pub(crate) struct CallerGuard<'a>(&'a AtomicUsize);
+struct CallerGuard<'a>(&'a AtomicUsize);
 
 impl Drop for CallerGuard<'_> {
     fn drop(&mut self) {
@@ -109,23 +121,22 @@ impl Drop for CallerGuard<'_> {
 }
 
 impl Pipeliner {
-    pub(crate) fn new(replication: Option<Arc<Replication>>) -> Self {
-        Self { queue: Mutex::default(), callers: AtomicUsize::new(0), replication, decoy: Notify::new() }
+    pub(crate) fn new(
+        connection: MultiplexedConnection,
+        health: Arc<Health>,
+        replication: Option<Arc<Replication>>,
+    ) -> Self {
+        let (queue, callers, decoy) = (Mutex::default(), AtomicUsize::new(0), Notify::new());
+        Self { connection, health, queue, callers, replication, decoy }
     }
 
     /// Starts the tasks. They run until they are aborted or the runtime shuts down.
-    pub(crate) fn spawn(
-        self: &Arc<Self>,
-        connection: MultiplexedConnection,
-        health: Arc<Health>,
-        runtime: &Handle,
-    ) -> [AbortHandle; 2] {
+    pub(crate) fn spawn(self: &Arc<Self>, runtime: &Handle) -> [AbortHandle; 2] {
         let writer = Writer {
             pipeliner: Arc::clone(self),
-            connection,
-            health,
             in_flight: VecDeque::new(),
             has_yielded: false,
+            deferred: 0,
         };
         let this = Arc::clone(self);
         let decoy = async move {
@@ -137,9 +148,24 @@ impl Pipeliner {
         [runtime.spawn(unconstrained(writer)).abort_handle(), runtime.spawn(decoy).abort_handle()]
     }
 
-    pub(crate) fn enter(&self) -> CallerGuard<'_> {
-        self.callers.fetch_add(1, Ordering::Relaxed);
-        CallerGuard(&self.callers)
+    /// Submits a caller's command when first polled, and waits for the reply.
+    pub(crate) async fn request(&self, command: Cmd, framing: Framing) -> Result<Value, Failure> {
+        let is_alone = self.callers.fetch_add(1, Ordering::Relaxed) == 0;
+        let _caller = CallerGuard(&self.callers);
+        if !(is_alone && !framing.asking && self.replication.is_none() && self.start_bypass()) {
+            return self.send(command, framing).await;
+        }
+        // Unconstrained, so that the first poll hands the command to the connection.
+        let reply = unconstrained(self.connection.clone().send_packed_command(&command)).await;
+        lock(&self.queue).is_bypassed = false;
+        let reply = reply.inspect_err(|_| self.health.close())?;
+        self.health.note_reply();
+        Ok(reply.extract_error()?)
+    }
+
+    fn start_bypass(&self) -> bool {
+        let mut queue = lock(&self.queue);
+        queue.writer.is_some() && !std::mem::replace(&mut queue.is_bypassed, true)
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -201,18 +227,19 @@ impl Pipeliner {
     fn pop(&self) -> Option<Batch> {
         let mut queue = lock(&self.queue);
         let batch = queue.batches.pop_front()?;
-        queue.last_size = batch.recipients.len();
+        // A bypass whose caller was cancelled ends here.
+        (queue.last_size, queue.is_bypassed) = (batch.recipients.len(), false);
         Some(batch)
     }
 }
 
 struct Writer {
     pipeliner: Arc<Pipeliner>,
-    connection: MultiplexedConnection,
-    health: Arc<Health>,
     /// Oldest first.
     in_flight: VecDeque<SentBatch>,
     has_yielded: bool,
+    /// How many times in a row the writer has left replies for its next poll.
+    deferred: u32,
 }
 
 struct SentBatch {
@@ -240,7 +267,7 @@ impl Writer {
                 release.mark_sent();
             }
         }
-        let mut connection = self.connection.clone();
+        let mut connection = self.pipeliner.connection.clone();
         let replies = Box::pin(async move {
             let only = pipeline.cmd_iter().next().filter(|_| pipeline.len() == 1);
             match only {
@@ -257,19 +284,37 @@ impl Writer {
         }
     }
 
+    /// Delivers a portion of the replies that have arrived. Returns `true` if there may be more.
+    fn deliver_some(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut delivered = 0;
+        while let Some(oldest) = self.in_flight.front_mut() {
+            if delivered >= PORTION && self.deferred < MAX_DEFERRALS {
+                self.deferred += 1;
+                return true;
+            }
+            let Poll::Ready(replies) = oldest.replies.as_mut().poll(cx) else { break };
+            if let Some(batch) = self.in_flight.pop_front() {
+                delivered += batch.recipients.len();
+                self.deliver(batch, replies);
+            }
+        }
+        self.deferred = 0;
+        false
+    }
+
     fn deliver(&self, batch: SentBatch, replies: RedisResult<Vec<Value>>) {
         let mut values = match replies {
             Ok(values) => values.into_iter(),
             Err(error) => {
                 // Close first, so that a caller that retries does not pick this connection again.
-                self.health.close();
+                self.pipeliner.health.close();
                 return batch
                     .recipients
                     .into_iter()
                     .for_each(|(recipient, _)| recipient.deliver(Err(error.clone().into())));
             }
         };
-        self.health.note_reply();
+        self.pipeliner.health.note_reply();
         let replication = self.pipeliner.replication.as_ref().filter(|_| batch.ends_in_wait);
         let shortfall =
             replication.and_then(|replication| replication.note(values.next_back().as_ref()).err());
@@ -292,13 +337,6 @@ impl Future for Writer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        while let Some(Poll::Ready(replies)) =
-            self.in_flight.front_mut().map(|oldest| oldest.replies.as_mut().poll(cx))
-        {
-            if let Some(batch) = self.in_flight.pop_front() {
-                self.deliver(batch, replies);
-            }
-        }
         // A single caller has nobody to share a batch with, so there is no reason to yield.
         if self.has_yielded || self.pipeliner.callers.load(Ordering::Relaxed) == 1 {
             while self.has_room()
@@ -307,13 +345,14 @@ impl Future for Writer {
                 self.write(batch, cx);
             }
         }
+        let has_more_replies = self.deliver_some(cx);
         let mut queue = lock(&self.pipeliner.queue);
         let is_empty = queue.batches.is_empty();
         if is_empty {
             queue.writer = Some(cx.waker().clone());
         }
         drop(queue);
-        self.has_yielded = !is_empty && self.has_room();
+        self.has_yielded = has_more_replies || !is_empty && self.has_room();
         if self.has_yielded {
             cx.waker().wake_by_ref();
         }
@@ -323,9 +362,9 @@ impl Future for Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.health.close();
+        self.pipeliner.health.close();
         let mut queue = lock(&self.pipeliner.queue);
-        queue.is_closed = true;
+        (queue.is_closed, queue.writer) = (true, None);
         let unsent = std::mem::take(&mut queue.batches);
         // Unlock first: dropping a recipient runs the caller's code.
         drop(queue);
