@@ -21,6 +21,7 @@ mod looking;
 mod losing;
 mod managed;
 mod modes;
+mod native_release;
 mod ownership;
 mod pools;
 mod proxies;

@@ -149,6 +149,7 @@ impl LockManager {
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             fence_expiry: DEFAULT_FENCE_EXPIRY,
             watches_lock_order: true,
+            native_release: false,
             replicas: 0,
             replicas_within: DEFAULT_REPLICAS_WITHIN,
             credentials: None,
@@ -183,6 +184,7 @@ pub struct LockManagerBuilder {
     connect_timeout: Duration,
     fence_expiry: Duration,
     watches_lock_order: bool,
+    native_release: bool,
     replicas: u32,
     replicas_within: Duration,
     credentials: Option<AskForCredentials>,
@@ -257,6 +259,19 @@ impl LockManagerBuilder {
     /// concurrent calls of these functions can block each other.
     pub fn watch_lock_order(mut self, watch: bool) -> Self {
         self.watches_lock_order = watch;
+        self
+    }
+
+    /// Releases uncontended exclusive locks with a native command instead of the Lua script. The default is `false`.
+    ///
+    /// `DELEX` (Redis 8.4 and later) and `DELIFEQ` (Valkey 9 and later) compare the token and delete the key like
+    /// the script, with less CPU time on the server. If a server, its ACL or a proxy rejects them, the lock is
+    /// released with the script. Finding that out costs up to two rejected commands after each new connection.
+    ///
+    /// This setting has no effect on user-supplied connections ([`build_on`](Self::build_on),
+    /// [`build_on_pool`](Self::build_on_pool)).
+    pub fn native_release(mut self, is_enabled: bool) -> Self {
+        self.native_release = is_enabled;
         self
     }
 
@@ -419,6 +434,7 @@ impl LockManagerBuilder {
             response_timeout: self.response_timeout,
             credentials: self.credentials.clone(),
             address_map: self.address_map.clone(),
+            native_release: self.native_release,
             replicas: (self.replicas > 0).then(|| (self.replicas, self.replicas_within.min(most))),
         };
         #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc", feature = "tls-native"))]

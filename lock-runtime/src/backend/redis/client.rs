@@ -5,7 +5,8 @@
 //! [`Client::execute`] picks a connection, sends the command and waits. It sends the command again in four cases:
 //!
 //! - **The connection closed.** Idle connections are closed routinely, so the first failure is retried. A second is an error.
-//! - **The server does not know the script.** The command is repeated with the script's text.
+//! - **The server does not know the script.** The command is repeated with the script's text. So is a release whose
+//!   [native command](super::native) is rejected.
 //! - **An error reply points elsewhere** (`MOVED`, `READONLY`, …). The [`Router`] decides where to retry, and when.
 //! - **The connection has stalled**: it has replied to nothing for a while. The same loop then runs a second time on a new
 //!   connection (a *hedged* request), and the first reply wins. Abandoning the first connection would fail slow servers.
@@ -30,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use super::command::{By, Request};
 use super::connection::Connection;
 use super::error::{self, Failure};
+use super::native::NativeDelete;
 use super::pipeline::Framing;
 use super::replicas::Lane;
 use super::router::slots::Slot;
@@ -101,10 +103,16 @@ impl<'a> Call<'a> {
         }
     }
 
-    fn encode(&self, connection: &Connection) -> Cmd {
-        match self.command {
-            Command::Lock(request) => request.command_for(connection, self.by),
-            Command::Query(command) => command.clone(),
+    /// Returns the native command to use. Only a first attempt tries one.
+    fn native(&self, connection: &Connection) -> Option<NativeDelete> {
+        self.request().filter(|_| self.by == By::Hash)?.native_command(connection)
+    }
+
+    fn encode(&self, connection: &Connection, native: Option<NativeDelete>) -> Cmd {
+        match (self.command, native) {
+            (Command::Lock(request), Some(native)) => native.command(request.claim()),
+            (Command::Lock(request), None) => request.command_for(connection, self.by),
+            (Command::Query(command), _) => command.clone(),
         }
     }
 
@@ -176,9 +184,11 @@ impl Client {
                 wait: route.lane != Lane::Plain,
                 is_gated: route.lane == Lane::Replicated,
             };
+            let native = call.native(&connection);
             let result = {
                 let before = connection.replies();
-                let mut attempt = pin!(connection.send(call.encode(&connection), framing, call.in_doubt));
+                let mut attempt =
+                    pin!(connection.send(call.encode(&connection, native), framing, call.in_doubt));
                 let progress = || connection.replies() - before;
                 if call.hedge.is_some() {
                     attempt.await
@@ -201,6 +211,10 @@ impl Client {
                     return Ok(Reply { value, maybe_duplicate, changed, connection });
                 }
                 Err(Failure::Reply(error)) if error.code() == Some("NOSCRIPT") && call.by == By::Hash => {
+                    call.by = By::Text;
+                }
+                Err(Failure::Reply(error)) if error::is_unsupported(&error) && native.is_some() => {
+                    connection.native().zip(native).inspect(|(support, native)| support.reject(*native));
                     call.by = By::Text;
                 }
                 Err(Failure::Reply(error)) => {

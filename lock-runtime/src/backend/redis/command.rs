@@ -7,6 +7,7 @@ use redis::{Cmd, Pipeline, RedisError, Value};
 use tokio::time::Instant;
 
 use super::connection::Connection;
+use super::native::NativeDelete;
 use super::replicas::Lane;
 use super::router::slots::same_slot;
 pub(crate) use super::scripts::By;
@@ -149,6 +150,12 @@ impl<'a> Request<'a> {
             Operation::QueueOp(op, _) => Self { operation: Operation::QueueOp(op, true), ..self },
             _ => self,
         }
+    }
+
+    /// Returns the native command that can replace this request's script on the connection, if any.
+    pub(crate) fn native_command(&self, connection: &Connection) -> Option<NativeDelete> {
+        let is_delete = matches!(self.operation, Operation::Release(Retained(None))) && self.claim.is_plain();
+        connection.native().filter(|_| is_delete)?.candidate()
     }
 
     /// Encodes the request for the connection that sends it.

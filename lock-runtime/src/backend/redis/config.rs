@@ -69,6 +69,7 @@ pub(crate) struct DialSettings {
     pub(crate) response_timeout: Duration,
     pub(crate) credentials: Option<AskForCredentials>,
     pub(crate) address_map: Option<AddressMap>,
+    pub(crate) native_release: bool,
     /// How many replicas must acknowledge a lock, and the time limit for that.
     pub(crate) replicas: Option<(u32, Duration)>,
 }
@@ -141,6 +142,11 @@ impl ConnectConfig {
 
     pub(crate) fn connect_timeout(&self) -> Duration {
         self.settings.connect_timeout
+    }
+
+    /// A restricted proxy would disconnect on a command that it does not know.
+    pub(crate) fn tries_native_release(&self) -> bool {
+        self.settings.native_release && !self.is_restricted()
     }
 
     pub(crate) fn replicas(&self) -> Option<(u32, Duration)> {

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::command::{By, Request};
 use super::error::{self, ErrorClass, Failure};
 use super::external::External;
+use super::native::NativeSupport;
 use super::pipeline::{Framing, Pipeliner};
 use super::reply;
 use super::timeout::await_until;
@@ -242,6 +243,10 @@ impl Connection {
         self.as_external().is_some_and(External::may_resend)
     }
 
+    pub(crate) fn native(&self) -> Option<&NativeSupport> {
+        self.health().map(|health| &health.server.native)
+    }
+
     pub(crate) fn health(&self) -> Option<&Health> {
         self.as_owned().map(|owned| &*owned.health)
     }
@@ -278,6 +283,7 @@ pub(crate) struct ServerHealth {
     /// dropped the idle ones too.
     stalls: AtomicUsize,
     slow_until: Mutex<Option<Instant>>,
+    pub(crate) native: NativeSupport,
 }
 
 /// The state of an owned connection, shared with its tasks.

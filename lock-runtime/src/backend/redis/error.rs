@@ -6,6 +6,8 @@ use redis::{ErrorKind, RedisError, ServerErrorKind, Value};
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::excerpt;
 
+const DELEX_WRONG_TYPE: &str = "Key should be of string type";
+
 /// Why a request failed.
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
@@ -84,7 +86,8 @@ pub(crate) fn has_changed_nothing(error: &RedisError) -> bool {
         "WRONGTYPE",
         "CROSSSLOT",
     ];
-    const TEXTS: [&str; 6] = [
+    const TEXTS: [&str; 7] = [
+        DELEX_WRONG_TYPE,
         "unknown command",
         "wrong number of arguments",
         "syntax error",
@@ -109,6 +112,11 @@ pub(crate) fn has_changed_nothing(error: &RedisError) -> bool {
 
 pub(crate) fn is_moved(reply: &Value) -> bool {
     matches!(reply, Value::ServerError(error) if error.kind() == Some(ServerErrorKind::Moved))
+}
+
+/// Returns `true` if the command itself may be the reason for the error, and not the key or the server's state.
+pub(crate) fn is_unsupported(error: &RedisError) -> bool {
+    classify(error) == ErrorClass::Refused && !is_wrong_type(error)
 }
 
 /// Returns `true` if the ACL denies the command.
@@ -146,7 +154,7 @@ fn is_script_error(error: &RedisError) -> bool {
 
 /// Returns `true` if the key holds another data type. Redis before version 7 wraps this error.
 pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
-    error.code() == Some("WRONGTYPE") || mentions(error, "WRONGTYPE")
+    error.code() == Some("WRONGTYPE") || mentions(error, "WRONGTYPE") || mentions(error, DELEX_WRONG_TYPE)
 }
 
 /// Returns `true` if the server supports `WAIT` but rejects it because it is a replica.

@@ -108,6 +108,9 @@ impl Handshake {
         if let Some(replication) = &self.replication {
             replication.check(&mut connection).await.map_err(|error| error.at(address))?;
         }
+        if self.options.tries_native_release() {
+            self.server.native.reset();
+        }
         let health = Arc::new(Health::new(ended, tracking, Arc::clone(&self.server)));
         let pipeliner =
             Arc::new(Pipeliner::new(connection.clone(), Arc::clone(&health), self.replication.clone()));

@@ -20,6 +20,7 @@ mod external;
 mod handshake;
 mod hello;
 mod inspect;
+mod native;
 mod node;
 mod pipeline;
 mod replay;
@@ -305,7 +306,12 @@ impl Backend for RedisBackend {
         }
         let command = match self.queued_release(claim, keep, false) {
             Some(op) => Request::queue_op(&op).command_for(&connection, By::Hash),
-            None => Request::release(claim, keep).command_for(&connection, By::Hash),
+            None => {
+                let release = Request::release(claim, keep);
+                release
+                    .native_command(&connection)
+                    .map_or_else(|| release.command(By::Hash), |native| native.command(claim))
+            }
         };
         connection.send_unawaited(command, self.releases.begin(on_done));
     }

@@ -1,0 +1,103 @@
+//! `native_release`: `DELEX` or `DELIFEQ` where the server has them, and the script elsewhere.
+//!
+//! Promise 2, promise 3, promise 4. `tests/servers.sh` runs these tests on servers of each kind.
+
+use std::time::Duration;
+
+use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
+use tests::proxy::{Command, Fault, Proxy};
+use tests::server::RedisServer;
+use tests::stores::patient;
+use tests::{PATIENCE, eventually};
+
+const KEY: &str = "lock:order:1";
+const TTL: Duration = Duration::from_secs(30);
+
+async fn start() -> (RedisServer, Proxy, LockManager) {
+    let server = RedisServer::start().await;
+    let proxy = Proxy::start(server.port());
+    let locks = patient().native_release(true).connect(&proxy.url()).await.unwrap();
+    (server, proxy, locks)
+}
+
+async fn take(locks: &LockManager) -> LockGuard {
+    locks.lock("order:1", TTL).acquire().await.unwrap()
+}
+
+/// Returns the command that should release a lock on this server.
+async fn best_command(server: &RedisServer) -> &'static str {
+    const EXISTS: &str = "return string.find(redis.pcall(ARGV[1]).err, 'arguments') or 0";
+    for command in ["DELEX", "DELIFEQ"] {
+        if server.call::<i64>(&["EVAL", EXISTS, "0", command]).await > 0 {
+            return command;
+        }
+    }
+    "EVALSHA"
+}
+
+/// Locks and releases until both native commands have been tried, and returns the commands of one more cycle.
+async fn settled_commands(server: &RedisServer, proxy: &Proxy, locks: &LockManager) -> Vec<String> {
+    for _ in 0..3 {
+        proxy.take_commands();
+        assert_eq!(take(locks).await.release().await, ReleaseOutcome::Released);
+        assert!(!server.exists(KEY).await);
+    }
+    proxy
+        .take_commands()
+        .into_iter()
+        .filter(Command::is_about_a_lock)
+        .map(|sent| sent.words().remove(0))
+        .collect()
+}
+
+#[tokio::test]
+async fn a_release_uses_the_best_command_that_the_server_has() {
+    let (server, proxy, locks) = start().await;
+    assert_eq!(settled_commands(&server, &proxy, &locks).await, ["SET", best_command(&server).await]);
+}
+
+#[tokio::test]
+async fn a_command_that_a_proxy_or_the_acl_rejects_is_not_sent_again() {
+    for error in ["NOPERM this user has no permissions to run the command", "unsupported command"] {
+        let (server, proxy, locks) = start().await;
+        proxy.every_where(|command| command.is("DELEX") || command.is("DELIFEQ"), Fault::error(error));
+        assert_eq!(settled_commands(&server, &proxy, &locks).await, ["SET", "EVALSHA"]);
+    }
+}
+
+#[tokio::test]
+async fn the_native_commands_name_the_key_and_the_token() {
+    let (_server, proxy, locks) = start().await;
+    proxy.every("DELEX", Fault::error("ERR unknown command 'DELEX'"));
+    for words in [&["DELEX", KEY, "IFEQ"][..], &["DELIFEQ", KEY]] {
+        let guard = take(&locks).await;
+        let token = guard.token().to_owned();
+        guard.release().await;
+        assert_eq!(proxy.wait_for(words[0]).await.words(), [words, &[&token]].concat());
+    }
+}
+
+#[tokio::test]
+async fn a_release_leaves_the_key_of_another_holder() {
+    let (server, proxy, locks) = start().await;
+    let before = settled_commands(&server, &proxy, &locks).await;
+    for takes_over in [["SET", KEY, "another holder"], ["RPUSH", KEY, "not a lock"]] {
+        let guard = take(&locks).await;
+        server.del(KEY).await;
+        server.call::<()>(&takes_over).await;
+        assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
+        assert!(server.del(KEY).await);
+    }
+    proxy.take_commands();
+    take(&locks).await.release().await;
+    assert_eq!(proxy.take_commands().last().unwrap().words()[0], before[1]);
+}
+
+#[tokio::test]
+async fn a_dropped_guard_is_released() {
+    let (server, _proxy, locks) = start().await;
+    for _ in 0..4 {
+        drop(take(&locks).await);
+        eventually("the lock is released", PATIENCE, async || !server.exists(KEY).await).await;
+    }
+}
