@@ -7,6 +7,7 @@
 mod failover;
 mod fencing;
 mod handover;
+mod queue;
 mod quorum;
 mod single;
 
@@ -36,6 +37,7 @@ trait Callers: Model {
             Property::sometimes("caller 1 holds", |_, state| Self::is_holder(state, 1)),
             Property::sometimes("caller 2 holds", |_, state| Self::is_holder(state, 2)),
             Property::sometimes("caller 3 holds", |_, state| Self::is_holder(state, 3)),
+            Property::sometimes("caller 4 holds", |_, state| Self::is_holder(state, 4)),
         ];
         assert!(callers <= each.len());
         properties.extend(each.into_iter().take(callers));
