@@ -1,13 +1,12 @@
-//! Locks on a majority of unrelated servers: votes that are won, lost and repeated, and what is given back.
+//! Locks on a majority of independent servers, with a new token for each round.
 //!
-//! **Modelled:** an acquisition with any number of votes and one token; for each server one request after the other, which may
-//! take any time; a vote that is lost while some servers have not answered; giving back; a server that forgets its keys, and
-//! stays away for a ttl.
+//! **Modelled:** rounds that are won, or lost while requests are in flight; requests that take any time; the cleanup of an
+//! abandoned token, which races with later rounds; taking over a key that holds an abandoned token; the repair of a missing
+//! key, which races with the release; a server that loses its keys and stays down for a ttl.
 //!
-//! **Left out:** drift, and requests whose connection ends, which `single.rs` has; renewal, and the repair of a server that has
-//! forgotten a lock; watching.
+//! **Left out:** clock drift and closed connections, which `single.rs` covers; renewal; change notifications.
 //!
-//! **Bounds:** three servers, two callers with any number of acquisitions. Time has no bound.
+//! **Bounds:** three servers, two callers with any number of rounds, and one abandoned token at a time. Time has no bound.
 
 use stateright::{Model, Property};
 
@@ -22,69 +21,148 @@ enum Variant {
     AsImplemented,
     /// One grant of three is enough.
     Minority,
-    /// A vote does not wait until what was granted in the last one has been given back.
-    WithoutTurns,
-    /// A server that has forgotten its keys answers at once.
-    ComesBackAtOnce,
-    /// What is granted after the vote is not given back.
+    /// The next round uses the token that is being cleaned up.
+    ReusesToken,
+    /// A server that has lost its keys rejoins immediately.
+    RejoinsEarly,
+    /// A grant that arrives after its round was lost is not rolled back.
     KeepsLateGrants,
+    /// A repair that was waiting for its connection is still sent after the release.
+    RepairsAfterRelease,
 }
 
 struct Quorum(Variant);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct State {
-    /// Whose token each server has, and for how long.
-    keys: [Option<(usize, Ticks)>; SERVERS],
-    /// For how long each server stays away.
-    away: [Ticks; SERVERS],
-    has_forgotten: bool,
+    /// The token on each server, and its remaining time.
+    keys: [Option<(Token, Ticks)>; SERVERS],
+    /// How much longer each server stays down.
+    down: [Ticks; SERVERS],
+    has_lost_data: bool,
     callers: [Caller; CALLERS],
+    /// The round that is being cleaned up, because it was lost, released or cancelled.
+    abandoned: Round,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Token {
+    #[default]
+    Abandoned,
+    /// The token of this caller's current round.
+    Of(usize),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Round {
+    token: Token,
+    parts: [Part; SERVERS],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Caller {
     stage: Stage,
-    believed: Ticks,
+    /// The time until the local deadline.
+    valid_for: Ticks,
     parts: [Part; SERVERS],
-    /// An undo that a later vote has not waited for.
-    overtaken: [bool; SERVERS],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Stage {
     #[default]
     Idle,
-    Voting,
+    Acquiring,
     Held,
-    /// Everything is given back.
-    Leaving,
 }
 
-/// What a caller has on one server.
+/// What the client knows about one token on one server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Part {
     #[default]
     Absent,
-    /// A request is on its way. In a later vote, or after the last one, what it is granted does not count.
-    Asked {
-        counts: bool,
-    },
-    Held,
-    GivingBack,
+    /// A repair is waiting for its connection.
+    Unsent,
+    InFlight,
+    Granted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    Ticks,
-    Forgets(usize),
-    Votes(usize),
-    CarriesOut(usize, usize),
-    Wins(usize),
-    LosesVote(usize),
-    Undoes(usize, usize),
-    UndoesLate(usize, usize),
-    Leaves(usize),
+    Tick,
+    LoseData(usize),
+    StartRound(usize),
+    Execute {
+        caller: usize,
+        server: usize,
+        /// The request names the abandoned token, so a key that holds it counts as free.
+        takes_over: bool,
+    },
+    Win(usize),
+    StartRepair(usize, usize),
+    SendRepair(usize, usize),
+    Abandon(usize),
+    ExecuteAbandoned(usize),
+    Undo(usize),
+}
+
+impl Caller {
+    fn is_holder(self) -> bool {
+        self.stage == Stage::Held && self.valid_for > 0
+    }
+}
+
+impl State {
+    fn has(&self, server: usize, token: Token) -> bool {
+        self.keys[server].is_some_and(|(of, _)| of == token)
+    }
+
+    /// Executes an acquire request and returns the state of its token afterwards.
+    fn acquire(&mut self, server: usize, token: Token, takes_over: bool) -> Part {
+        let is_free = self.keys[server].is_none() || takes_over && self.has(server, Token::Abandoned);
+        if !is_free && !self.has(server, token) {
+            return Part::Absent;
+        }
+        self.keys[server] = Some((token, TTL));
+        Part::Granted
+    }
+
+    fn tick(&mut self) {
+        self.down = self.down.map(|left| left.saturating_sub(1));
+        for key in &mut self.keys {
+            *key = key.and_then(|(of, left)| (left > 1).then(|| (of, left - 1)));
+        }
+        for caller in &mut self.callers {
+            caller.valid_for = caller.valid_for.saturating_sub(1);
+        }
+    }
+
+    /// Returns the same state for all states that differ only in the order of the servers and of the callers.
+    fn representative(&self) -> Self {
+        let mut swapped = *self;
+        swapped.callers.reverse();
+        for (token, _) in swapped.keys.iter_mut().flatten() {
+            if let Token::Of(caller) = token {
+                *caller = CALLERS - 1 - *caller;
+            }
+        }
+        self.with_servers_in_order().min(swapped.with_servers_in_order())
+    }
+
+    fn with_servers_in_order(&self) -> Self {
+        let of_server = |server: usize| {
+            let parts = self.callers.map(|caller| caller.parts[server]);
+            (self.keys[server], self.down[server], parts, self.abandoned.parts[server])
+        };
+        let (mut order, mut ordered) = ([0, 1, 2], *self);
+        order.sort_unstable_by_key(|server| of_server(*server));
+        ordered.keys = order.map(|server| self.keys[server]);
+        ordered.down = order.map(|server| self.down[server]);
+        ordered.abandoned.parts = order.map(|server| self.abandoned.parts[server]);
+        for caller in &mut ordered.callers {
+            caller.parts = order.map(|server| caller.parts[server]);
+        }
+        ordered
+    }
 }
 
 impl Quorum {
@@ -92,64 +170,17 @@ impl Quorum {
         if self.0 == Variant::Minority { 1 } else { SERVERS / 2 + 1 }
     }
 
-    fn vote(&self, caller: &mut Caller) {
-        (caller.stage, caller.believed) = (Stage::Voting, TTL);
-        for (part, overtaken) in caller.parts.iter_mut().zip(&mut caller.overtaken) {
-            if self.0 == Variant::WithoutTurns && *part == Part::GivingBack {
-                (*part, *overtaken) = (Part::Absent, true);
-            }
-            if *part == Part::Absent {
-                *part = Part::Asked { counts: true };
-            }
+    /// Closes the caller's round and passes it to the cleanup.
+    fn abandon(&self, state: &mut State, caller: usize) {
+        let token = if self.0 == Variant::ReusesToken { Token::Of(caller) } else { Token::Abandoned };
+        for (of, _) in state.keys.iter_mut().flatten().filter(|(of, _)| *of == Token::Of(caller)) {
+            *of = token;
         }
-    }
-}
-
-impl Caller {
-    /// Gives back what it has, also what is still on its way.
-    fn give_back(&mut self) {
-        self.believed = 0;
-        for part in &mut self.parts {
-            match part {
-                Part::Asked { counts } => *counts = false,
-                Part::Held => *part = Part::GivingBack,
-                Part::Absent | Part::GivingBack => {}
-            }
-        }
-    }
-}
-
-impl State {
-    fn delete(&mut self, server: usize, caller: usize) {
-        if self.keys[server].is_some_and(|(of, _)| of == caller) {
-            self.keys[server] = None;
-        }
-    }
-
-    /// The same for all states that differ only in the order of the servers and of the callers.
-    fn representative(&self) -> Self {
-        let mut swapped = *self;
-        swapped.callers.reverse();
-        for (of, _) in swapped.keys.iter_mut().flatten() {
-            *of = CALLERS - 1 - *of;
-        }
-        self.with_servers_in_order().min(swapped.with_servers_in_order())
-    }
-
-    fn with_servers_in_order(&self) -> Self {
-        let of_server = |server: usize| {
-            let parts = self.callers.map(|caller| (caller.parts[server], caller.overtaken[server]));
-            (self.keys[server], self.away[server], parts)
-        };
-        let (mut order, mut ordered) = ([0, 1, 2], *self);
-        order.sort_unstable_by_key(|server| of_server(*server));
-        for (to, server) in order.into_iter().enumerate() {
-            (ordered.keys[to], ordered.away[to]) = (self.keys[server], self.away[server]);
-            for (caller, from) in ordered.callers.iter_mut().zip(&self.callers) {
-                (caller.parts[to], caller.overtaken[to]) = (from.parts[server], from.overtaken[server]);
-            }
-        }
-        ordered
+        let parts = std::mem::take(&mut state.callers[caller]).parts.map(|part| match part {
+            Part::Unsent if self.0 != Variant::RepairsAfterRelease => Part::Absent,
+            part => part,
+        });
+        state.abandoned = Round { token, parts };
     }
 }
 
@@ -162,29 +193,45 @@ impl Model for Quorum {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        // The broken variants fail without it, and are found sooner.
+        // The broken variants fail without time, and are found sooner.
         if self.0 == Variant::AsImplemented {
-            steps.push(Step::Ticks);
+            steps.push(Step::Tick);
         }
-        if !state.has_forgotten && matches!(self.0, Variant::AsImplemented | Variant::ComesBackAtOnce) {
-            steps.extend((0..SERVERS).map(Step::Forgets));
+        if !state.has_lost_data && matches!(self.0, Variant::AsImplemented | Variant::RejoinsEarly) {
+            steps.extend((0..SERVERS).map(Step::LoseData));
         }
-        for (at, caller) in state.callers.iter().enumerate() {
-            match caller.stage {
-                Stage::Idle => steps.push(Step::Votes(at)),
-                Stage::Voting => steps.extend([Step::Wins(at), Step::LosesVote(at), Step::Leaves(at)]),
-                Stage::Held => steps.push(Step::Leaves(at)),
-                Stage::Leaving => {}
+        let running = || (0..SERVERS).filter(|server| state.down[*server] == 0);
+        for (caller, own) in state.callers.iter().enumerate() {
+            match own.stage {
+                Stage::Idle => steps.push(Step::StartRound(caller)),
+                Stage::Acquiring => steps.push(Step::Win(caller)),
+                Stage::Held => {}
             }
-            for server in (0..SERVERS).filter(|server| state.away[*server] == 0) {
-                match caller.parts[server] {
-                    Part::Asked { .. } => steps.push(Step::CarriesOut(at, server)),
-                    Part::GivingBack => steps.push(Step::Undoes(at, server)),
-                    Part::Absent | Part::Held => {}
+            if own.stage != Stage::Idle && state.abandoned.parts == [Part::Absent; SERVERS] {
+                steps.push(Step::Abandon(caller));
+            }
+            let has_key = |server: &usize| state.has(*server, Token::Of(caller));
+            let may_repair = own.is_holder() && running().filter(has_key).count() >= self.majority();
+            for server in running() {
+                match own.parts[server] {
+                    Part::InFlight => {
+                        steps.extend([false, true].map(|takes_over| Step::Execute {
+                            caller,
+                            server,
+                            takes_over,
+                        }));
+                    }
+                    Part::Unsent => steps.push(Step::SendRepair(caller, server)),
+                    _ if may_repair && !has_key(&server) => steps.push(Step::StartRepair(caller, server)),
+                    Part::Absent | Part::Granted => {}
                 }
-                if caller.overtaken[server] {
-                    steps.push(Step::UndoesLate(at, server));
-                }
+            }
+        }
+        for server in running() {
+            match state.abandoned.parts[server] {
+                Part::InFlight | Part::Unsent => steps.push(Step::ExecuteAbandoned(server)),
+                Part::Granted => steps.push(Step::Undo(server)),
+                Part::Absent => {}
             }
         }
     }
@@ -192,59 +239,43 @@ impl Model for Quorum {
     fn next_state(&self, state: &State, step: Step) -> Option<State> {
         let mut next = *state;
         match step {
-            Step::Ticks => ticks(&mut next),
-            Step::Forgets(server) => {
-                (next.keys[server], next.has_forgotten) = (None, true);
-                next.away[server] = if self.0 == Variant::ComesBackAtOnce { 0 } else { TTL };
+            Step::Tick => next.tick(),
+            Step::LoseData(server) => {
+                (next.keys[server], next.has_lost_data) = (None, true);
+                next.down[server] = if self.0 == Variant::RejoinsEarly { 0 } else { TTL };
             }
-            Step::Votes(at) => self.vote(&mut next.callers[at]),
-            Step::CarriesOut(at, server) => {
-                let Part::Asked { counts } = state.callers[at].parts[server] else { return None };
-                let is_granted = state.keys[server].is_none_or(|(of, _)| of == at);
-                if is_granted {
-                    next.keys[server] = Some((at, TTL));
-                }
-                next.callers[at].parts[server] = match (is_granted, counts) {
-                    (false, _) => Part::Absent,
-                    (true, true) => Part::Held,
-                    (true, false) if self.0 == Variant::KeepsLateGrants => Part::Absent,
-                    (true, false) => Part::GivingBack,
-                };
+            Step::StartRound(caller) => {
+                next.callers[caller] =
+                    Caller { stage: Stage::Acquiring, valid_for: TTL, parts: [Part::InFlight; SERVERS] };
             }
-            Step::Wins(at) => {
-                let caller = &mut next.callers[at];
-                let grants = caller.parts.iter().filter(|part| **part == Part::Held).count();
-                if grants < self.majority() || caller.believed == 0 {
+            Step::Execute { caller, server, takes_over } => {
+                next.callers[caller].parts[server] = next.acquire(server, Token::Of(caller), takes_over);
+            }
+            Step::Win(caller) => {
+                let caller = &mut next.callers[caller];
+                let grants = caller.parts.iter().filter(|part| **part == Part::Granted).count();
+                if grants < self.majority() || caller.valid_for == 0 {
                     return None;
                 }
                 caller.stage = Stage::Held;
             }
-            Step::LosesVote(at) => {
-                let caller = &mut next.callers[at];
-                caller.give_back();
-                self.vote(caller);
+            Step::StartRepair(caller, server) => next.callers[caller].parts[server] = Part::Unsent,
+            Step::SendRepair(caller, server) => next.callers[caller].parts[server] = Part::InFlight,
+            Step::Abandon(caller) => self.abandon(&mut next, caller),
+            Step::ExecuteAbandoned(server) => {
+                let part = next.acquire(server, state.abandoned.token, false);
+                // The cleanup knows only the requests that were sent before it began.
+                let is_known =
+                    state.abandoned.parts[server] == Part::InFlight && self.0 != Variant::KeepsLateGrants;
+                next.abandoned.parts[server] = if is_known { part } else { Part::Absent };
             }
-            Step::Undoes(at, server) => {
-                next.delete(server, at);
-                next.callers[at].parts[server] = Part::Absent;
-            }
-            Step::UndoesLate(at, server) => {
-                next.delete(server, at);
-                next.callers[at].overtaken[server] = false;
-            }
-            Step::Leaves(at) => {
-                next.callers[at].give_back();
-                next.callers[at].stage = Stage::Leaving;
-            }
-        }
-        for caller in &mut next.callers {
-            let has_nothing = caller.parts == [Part::Absent; SERVERS] && caller.overtaken == [false; SERVERS];
-            if caller.stage == Stage::Leaving && has_nothing {
-                *caller = Caller::default();
+            Step::Undo(server) => {
+                next.keys[server].take_if(|(of, _)| *of == state.abandoned.token);
+                next.abandoned.parts[server] = Part::Absent;
             }
         }
         if self.0 == Variant::AsImplemented {
-            // A twelfth of the states. If a property were broken, the steps to it would name others after each of them.
+            // This leaves 1/12 of the states. It renumbers servers and callers, which would garble a counterexample.
             next = next.representative();
         }
         (next != *state).then_some(next)
@@ -253,45 +284,35 @@ impl Model for Quorum {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("exclusion", |_, state: &State| {
-                let inside = |caller: &&Caller| caller.stage == Stage::Held && caller.believed > 0;
-                state.callers.iter().filter(inside).count() <= 1
+                state.callers.iter().filter(|caller| caller.is_holder()).count() <= 1
             }),
             Property::always("no orphan", |_, state: &State| {
-                let has_holder = |(of, _): (usize, Ticks)| state.callers[of].stage != Stage::Idle;
-                state.keys.iter().flatten().copied().all(has_holder)
+                let is_cleaned_up = |server: usize| state.abandoned.parts[server] == Part::Granted;
+                (0..SERVERS).all(|server| !state.has(server, Token::Abandoned) || is_cleaned_up(server))
             }),
-            // A state stands for both orders of the callers, so this says it of each.
+            // A state stands for both orders of the callers, so this covers each of them.
             Property::sometimes("a caller holds", |_, state: &State| {
-                state.callers.iter().any(|caller| caller.stage == Stage::Held && caller.believed > 0)
+                state.callers.into_iter().any(Caller::is_holder)
             }),
         ]
     }
 }
 
-fn ticks(state: &mut State) {
-    state.away = state.away.map(|left| left.saturating_sub(1));
-    for key in &mut state.keys {
-        *key = key.and_then(|(of, left)| (left > 1).then(|| (of, left - 1)));
-    }
-    for caller in &mut state.callers {
-        caller.believed = caller.believed.saturating_sub(1);
-    }
-}
-
-/// Promise 1, promise 3, S10: a majority lets one holder in, and nothing is left on any server.
+/// Promise 1, promise 3, S10: a majority admits one holder, and every abandoned key is being cleaned up.
 #[test]
 fn a_majority_has_one_holder_and_leaves_no_key() {
     holds("quorum of three", Quorum(Variant::AsImplemented));
 }
 
-/// No promise: the search finds what is wrong.
+/// The negative control: the search finds the fault in each broken variant.
 #[test]
 fn each_broken_variant_is_found() {
     for (variant, property) in [
         (Variant::Minority, "exclusion"),
-        (Variant::WithoutTurns, "exclusion"),
-        (Variant::ComesBackAtOnce, "exclusion"),
+        (Variant::ReusesToken, "exclusion"),
+        (Variant::RejoinsEarly, "exclusion"),
         (Variant::KeepsLateGrants, "no orphan"),
+        (Variant::RepairsAfterRelease, "no orphan"),
     ] {
         breaks(&format!("{variant:?}"), Quorum(variant), property);
     }
