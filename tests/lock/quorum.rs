@@ -2,6 +2,7 @@
 
 mod connecting;
 mod faults;
+mod tokens;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -4,35 +4,33 @@
 //! attribute. It receives a claim, and changes a key only while the key holds the claim's token.
 //!
 //! A request may be executed even if its reply never arrives. So an acquisition records each request in [`InDoubt`]
-//! before it can reach a server, and removes it when the reply arrives. Requests that remain when the acquisition ends
-//! are *settled* one by one: each [`SentRequest`] knows when it can no longer be executed.
+//! before it can reach a server, and [`in_doubt`] cleans up after those that get no reply.
 
 use std::any::Any;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use self::ticket::Ticket;
 use crate::types::error::StoreError;
 use crate::types::holder::Holder;
 use crate::types::key::KeyFault;
 use crate::types::options::{OptionFault, RenewPolicy};
 pub(crate) use crate::types::request::Claim;
 use crate::types::topology::Topology;
-use crate::types::util::lock;
 pub(crate) use danger::{Danger, DangerKind};
 use found::{Finding, Matches};
+pub(crate) use in_doubt::{Cleanup, InDoubt, SentRequest, Settled, request_id};
 
 mod danger;
 pub(crate) mod found;
+mod in_doubt;
 pub(crate) mod memory;
 mod outage;
 pub(crate) mod quorum;
 pub(crate) mod redis;
-pub(crate) mod settling;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod ticket;
@@ -210,7 +208,7 @@ pub(crate) trait Backend: Any + Send + Sync {
     }
 
     /// Makes one attempt to acquire all keys or none. Records each request in `unanswered` before it can reach a
-    /// server.
+    /// server. If a quorum does not grant the claim, the caller must replace the token: see [`quorum`].
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
@@ -318,159 +316,4 @@ pub(crate) trait Backend: Any + Send + Sync {
     /// from now. Returns `true` if a key held the token, and an error only if that is unknown. Records requests in
     /// `sent`, like [`acquire`](Self::acquire).
     fn undo<'a>(&'a self, claim: &'a Claim, keep: Duration, sent: &'a InDoubt) -> StoreFuture<'a, bool>;
-}
-
-/// A request whose reply has not arrived.
-pub(crate) trait SentRequest: Send + Sync {
-    /// Waits, without a time limit, until the request can no longer be executed. If the connection preserves order,
-    /// this also sends a rollback on it, which the server executes after the request.
-    fn settle<'a>(&'a self, claim: &'a Claim, keep: Duration) -> BoxFuture<'a, Settled>;
-
-    /// Returns `true` if a lower layer may have retried the request and may retry it again. Only a reply rules that
-    /// out.
-    fn may_be_resent(&self) -> bool {
-        false
-    }
-}
-
-/// A queue position can still turn into a grant.
-impl SentRequest for Ticket {
-    fn settle<'a>(&'a self, _: &'a Claim, _: Duration) -> BoxFuture<'a, Settled> {
-        Box::pin(async move {
-            self.taken_over().await;
-            Settled::Answered
-        })
-    }
-}
-
-/// The requests that one acquisition has sent to several independent servers.
-pub(crate) trait Several: Any + Send + Sync {
-    /// Returns `true` if no server has a key of the acquisition or can still set one.
-    fn is_over(&self) -> bool;
-
-    /// Settles the outstanding requests on each server. Keys are retained for `keep`, and nothing can remain after
-    /// `until`. Calls `enough` when a shutdown does not need to wait for the remaining servers.
-    fn settle(
-        self: Arc<Self>,
-        keep: Duration,
-        until: Instant,
-        enough: &(dyn Fn() + Sync),
-    ) -> BoxFuture<'_, ()>;
-}
-
-/// How a request without a reply was settled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Settled {
-    /// The request was executed or rejected, and then rolled back.
-    Undone,
-    /// The request was executed or rejected, and still needs a rollback.
-    Answered,
-    /// The connection closed first. The request may still reach the server for some time.
-    ConnectionEnded,
-}
-
-/// The requests of one acquisition whose replies have not arrived. There is at most one unless a request was retried.
-#[derive(Default)]
-pub(crate) struct InDoubt(Mutex<SentRequests>);
-
-#[derive(Default)]
-struct SentRequests {
-    latest: Option<Arc<dyn SentRequest>>,
-    earlier: Vec<Arc<dyn SentRequest>>,
-    several: Option<Arc<dyn Several>>,
-    ticket: Option<Arc<Ticket>>,
-}
-
-impl InDoubt {
-    /// Records a request that may reach the server from now on.
-    pub(crate) fn sent(&self, request: Arc<dyn SentRequest>) {
-        let mut requests = lock(&self.0);
-        if let Some(earlier) = requests.latest.replace(request) {
-            requests.earlier.push(earlier);
-        }
-    }
-
-    /// Removes the request with this [`request_id`], because its reply has arrived.
-    pub(crate) fn answered(&self, request: usize) {
-        let is = |other: &Arc<dyn SentRequest>| request_id(other) == request;
-        let mut requests = lock(&self.0);
-        if requests.latest.as_ref().is_some_and(is) {
-            requests.latest = None;
-        } else if let Some(index) = requests.earlier.iter().rposition(is) {
-            requests.earlier.remove(index);
-        }
-    }
-
-    /// Returns the ticket for the backend's queue, if there is one.
-    pub(crate) fn ticket(&self) -> Option<Arc<Ticket>> {
-        lock(&self.0).ticket.clone()
-    }
-
-    /// Returns the ticket for the backend's queue, creating it if needed. All attempts of a claim share one ticket.
-    pub(crate) fn ticket_for(&self, claim: &Claim) -> Arc<Ticket> {
-        let mut requests = lock(&self.0);
-        if let Some(ticket) = &requests.ticket {
-            return Arc::clone(ticket);
-        }
-        let ticket = Arc::new(Ticket::new(&claim.token));
-        requests.ticket = Some(Arc::clone(&ticket));
-        ticket
-    }
-
-    /// Returns `true` if a request has no reply yet and may have been executed.
-    pub(crate) fn has_requests(&self) -> bool {
-        let requests = lock(&self.0);
-        requests.latest.is_some() || !requests.earlier.is_empty()
-    }
-
-    /// Returns `true` if any server may have granted a request or may still grant one.
-    pub(crate) fn may_be_granted(&self) -> bool {
-        self.has_requests() || self.several().is_some_and(|several| !several.is_over())
-    }
-
-    /// Returns `true` if nothing is in doubt.
-    pub(crate) fn is_empty(&self) -> bool {
-        let requests = lock(&self.0);
-        requests.latest.is_none()
-            && requests.earlier.is_empty()
-            && requests.ticket.as_ref().is_none_or(|ticket| ticket.is_over())
-            && requests.several.as_ref().is_none_or(|several| several.is_over())
-    }
-
-    /// Returns the requests, oldest first.
-    pub(crate) fn requests(&self) -> Vec<Arc<dyn SentRequest>> {
-        let requests = lock(&self.0);
-        let ticket = requests.ticket.clone().filter(|ticket| !ticket.is_over());
-        let ticket = ticket.map(|ticket| ticket as Arc<dyn SentRequest>);
-        ticket.into_iter().chain(requests.earlier.iter().chain(&requests.latest).cloned()).collect()
-    }
-
-    /// Returns the number of [`requests`](Self::requests).
-    pub(crate) fn count(&self) -> usize {
-        let requests = lock(&self.0);
-        let has_ticket = requests.ticket.as_ref().is_some_and(|ticket| !ticket.is_over());
-        usize::from(has_ticket) + requests.earlier.len() + usize::from(requests.latest.is_some())
-    }
-
-    /// Returns the state of the requests sent to several servers.
-    pub(crate) fn several(&self) -> Option<Arc<dyn Several>> {
-        lock(&self.0).several.clone()
-    }
-
-    /// Like [`several`](Self::several), but returns the backend's concrete type. `first` creates it on the first
-    /// attempt.
-    pub(crate) fn several_as<T: Several>(&self, first: impl FnOnce() -> Arc<T>) -> Arc<T> {
-        let several = &mut lock(&self.0).several;
-        let known = several.clone().and_then(|known| (known as Arc<dyn Any + Send + Sync>).downcast().ok());
-        known.unwrap_or_else(|| {
-            let first = first();
-            *several = Some(Arc::<T>::clone(&first));
-            first
-        })
-    }
-}
-
-/// Returns an id that is unique while the request is alive.
-pub(crate) fn request_id<T: ?Sized>(request: &Arc<T>) -> usize {
-    Arc::as_ptr(request).cast::<()>().addr()
 }

@@ -1,7 +1,7 @@
 //! Claims, leases and a failing backend for unit tests.
 
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +13,7 @@ use crate::types::options::{LockOptions, Mode};
 use crate::types::request::LockSpec;
 use crate::types::token::Token;
 use crate::types::topology::TopologyKind;
-use crate::types::util::OneOrMany;
+use crate::types::util::{OneOrMany, lock};
 
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -141,59 +141,5 @@ impl Backend for Refusing {
 
     fn undo<'a>(&'a self, _: &'a Claim, _: Duration, _: &'a InDoubt) -> StoreFuture<'a, bool> {
         Box::pin(self.refuse())
-    }
-}
-
-/// Promise 3: the cleanup knows every request that may still acquire a lock.
-mod in_doubt {
-    use super::*;
-
-    #[test]
-    fn a_request_is_in_doubt_until_its_own_reply() {
-        for order in [[0, 1], [1, 0]] {
-            let open = InDoubt::default();
-            let sent = [(); 2].map(|()| Arc::new(Executed) as Arc<dyn SentRequest>);
-            for request in &sent {
-                open.sent(Arc::clone(request));
-            }
-            for (answered, left) in order.into_iter().zip([2, 1]) {
-                assert_eq!((open.count(), open.requests().len()), (left, left));
-                assert!(open.has_requests() && open.may_be_granted());
-                open.answered(request_id(&sent[answered]));
-            }
-            assert!(open.is_empty() && !open.has_requests() && !open.may_be_granted());
-        }
-    }
-
-    #[test]
-    fn a_queue_position_is_in_doubt_until_it_is_closed() {
-        let open = InDoubt::default();
-        open.ticket_for(&spec(RESPONSE_TIMEOUT, Mode::Exclusive).claim).note_request(true);
-        assert_eq!((open.count(), open.requests().len()), (1, 1));
-        open.ticket().unwrap().close();
-        assert_eq!((open.count(), open.requests().len()), (0, 0));
-    }
-
-    struct Voting {
-        is_over: bool,
-    }
-
-    impl Several for Voting {
-        fn is_over(&self) -> bool {
-            self.is_over
-        }
-
-        fn settle(self: Arc<Self>, _: Duration, _: Instant, _: &(dyn Fn() + Sync)) -> BoxFuture<'_, ()> {
-            Box::pin(ready(()))
-        }
-    }
-
-    #[test]
-    fn a_vote_may_be_granted_until_it_is_over() {
-        for is_over in [false, true] {
-            let open = InDoubt::default();
-            open.several_as(|| Arc::new(Voting { is_over }));
-            assert_eq!((open.may_be_granted(), open.is_empty()), (!is_over, is_over));
-        }
     }
 }

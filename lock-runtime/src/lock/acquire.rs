@@ -321,7 +321,7 @@ impl<'a> Head<'a> {
         self.permit.sleep(sleep_until(self.within_wait(until))).await;
         self.watches = true;
         // The lost request may have acquired the lock and would block the new head, so even a preempted caller retries.
-        Ok(self.permit.resume() || attempt.in_doubt.may_be_granted())
+        Ok(self.permit.resume() || attempt.in_doubt.has_requests())
     }
 
     fn has_wait_elapsed(&self) -> bool {

@@ -1,5 +1,6 @@
 //! The acquire requests that are sent with one token.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::{Shared, cleanup};
@@ -36,11 +37,27 @@ impl Attempt {
         Ok(Self { shared: Arc::clone(shared), spec, in_doubt: InDoubt::default(), is_granted: false })
     }
 
-    /// Sends one acquire request.
+    /// Sends one acquire request. On a quorum, each lost round replaces this attempt with one that has a new token, and an
+    /// inconclusive round is repeated.
     pub(super) async fn send(&mut self, options: AcquireOptions<'_>) -> Result<Reply, StoreError> {
-        let sent = self.spec.now();
-        let reply = self.shared.backend.acquire(&self.spec.claim, options, &self.in_doubt).await?;
-        Ok(self.record(sent, reply))
+        let mut dead = Cow::Borrowed(options.dead);
+        loop {
+            let (sent, options) = (self.spec.now(), AcquireOptions { dead: &dead, ..options });
+            let reply = self.shared.backend.acquire(&self.spec.claim, options, &self.in_doubt).await;
+            if !matches!(reply, Ok(AcquireReply::Granted { .. }))
+                && let Some(lost) = self.in_doubt.quorum()
+            {
+                if !lost.is_over() {
+                    dead.to_mut().push(Arc::clone(&self.spec.claim.token));
+                }
+                let (shared, spec) = (Arc::clone(&self.shared), self.spec.with_new_token()?);
+                *self = Self { shared, spec, in_doubt: lost.successor(), is_granted: false };
+                if reply.is_ok() && lost.is_inconclusive() {
+                    continue;
+                }
+            }
+            return Ok(self.record(sent, reply?));
+        }
     }
 
     /// Releases `holder` and sends the first request of a waiter, in one command.

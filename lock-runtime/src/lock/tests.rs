@@ -147,7 +147,7 @@ impl Backend for Scripted {
                 }
                 granted => {
                     if granted == Reply::GrantedAgain {
-                        sent.sent(Arc::new(Executed));
+                        sent.sent(Arc::new(Executed))?;
                     }
                     return Ok(AcquireReply::Granted { fence: None });
                 }
@@ -171,7 +171,7 @@ impl Backend for Scripted {
         Box::pin(async move {
             if lock(&self.replies).front() == Some(&Reply::Gone) {
                 // A retry has found the key absent.
-                sent.sent(Arc::new(Executed));
+                sent.sent(Arc::new(Executed))?;
                 return Ok(HandedOver { released: Released::Unclear(None), next: None });
             }
             let next = Some(self.acquire(next, AcquireOptions::default(), sent).await?);

@@ -58,6 +58,11 @@ impl LockSpec {
         LockName::new(self.key(), self.site)
     }
 
+    pub(crate) fn with_new_token(&self) -> Result<Self, StoreError> {
+        let token = self.token.another()?;
+        Ok(Self { claim: Claim { token: token.shared(), ..self.claim.clone() }, token, ..*self })
+    }
+
     /// Reads the clocks that measure a lease of this lock.
     pub(crate) fn now(&self) -> Moment {
         if self.is_remote { Moment::now() } else { Instant::now().into() }
@@ -90,12 +95,11 @@ impl Request {
     ///
     /// Attempts must not share a token, because the cleanup of one would delete the key of the other.
     pub(crate) fn next_spec(&self) -> Result<LockSpec, StoreError> {
-        let mut spec = self.spec.clone();
         if self.is_token_used.swap(true, Ordering::AcqRel) {
-            spec.token = spec.token.another()?;
-            spec.claim.token = spec.token.shared();
+            self.spec.with_new_token()
+        } else {
+            Ok(self.spec.clone())
         }
-        Ok(spec)
     }
 
     /// Returns the lease under which the body runs, once there is one.

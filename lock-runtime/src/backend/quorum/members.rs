@@ -18,47 +18,36 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
 
 use super::tally::count;
-use crate::backend::settling::Undoing;
-use crate::backend::{Backend, BoxFuture, Claim, InDoubt};
+use crate::backend::{Backend, BoxFuture};
 use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
-use crate::types::util::{Backoff, lock};
+use crate::types::util::lock;
 
 /// The resolution of tokio's timers.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// The initial estimate of the round-trip time.
 const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(1);
-/// The maximum number of concurrent cleanups for one server. This limits the retries while the server is
-/// down.
-const MAX_CONCURRENT_CLEANUPS: usize = 8;
-/// The bounds of the backoff between cleanup attempts.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// The maximum number of concurrent undos for one server. Each server has its own limit, so that one that is down cannot
+/// delay the cleanup of the others.
+const MAX_CONCURRENT_UNDOS: usize = 32;
 
 /// One server of a quorum.
 pub(super) struct Member {
     pub(super) backend: Arc<dyn Backend>,
+    pub(super) undos: Semaphore,
     is_suspected: AtomicBool,
     /// A trial request is in flight to this suspected server.
     has_trial: AtomicBool,
     is_slow: AtomicBool,
-    recovered: Notify,
-    cleanups: Semaphore,
 }
 
 impl Member {
     fn new(backend: Arc<dyn Backend>) -> Self {
-        Self {
-            backend,
-            is_suspected: AtomicBool::new(false),
-            has_trial: AtomicBool::new(false),
-            is_slow: AtomicBool::new(false),
-            recovered: Notify::new(),
-            cleanups: Semaphore::new(MAX_CONCURRENT_CLEANUPS),
-        }
+        let (is_suspected, has_trial, is_slow) = Default::default();
+        Self { backend, undos: Semaphore::new(MAX_CONCURRENT_UNDOS), is_suspected, has_trial, is_slow }
     }
 
     fn is_suspected(&self) -> bool {
@@ -67,81 +56,6 @@ impl Member {
 
     fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn record_health<T>(&self, reply: &Result<T, StoreError>) {
-        match reply {
-            Ok(_) => {
-                if self.is_suspected() {
-                    self.is_suspected.store(false, Ordering::Release);
-                    self.recovered.notify_waiters();
-                }
-            }
-            Err(error) if is_unreachable(error) && !error.is_unasked() => {
-                self.is_suspected.store(true, Ordering::Release);
-            }
-            Err(_) => {}
-        }
-    }
-
-    /// Waits for the next backoff delay, or until the server replies to another request.
-    pub(super) async fn pause(&self, backoff: &mut Backoff) {
-        drop(timeout(backoff.pause(), self.recovered.notified()).await);
-    }
-
-    pub(super) fn backoff() -> Backoff {
-        Backoff::new(FIRST_PAUSE, LONGEST_PAUSE)
-    }
-
-    /// Undoes a claim on this server, retrying until it replies. Returns the last error after `until`.
-    pub(super) async fn undo(
-        &self,
-        claim: &Claim,
-        keep: impl Fn() -> Duration,
-        until: Instant,
-    ) -> Result<bool, StoreError> {
-        let _permit = timeout_at(until, self.cleanups.acquire()).await;
-        let mut backoff = Self::backoff();
-        loop {
-            let reply = self.backend.undo(claim, keep(), &InDoubt::default()).await;
-            self.record_health(&reply);
-            if reply.is_ok() || Instant::now() >= until {
-                return reply;
-            }
-            self.pause(&mut backoff).await;
-        }
-    }
-}
-
-/// The cleanup of one acquisition on one server.
-pub(super) struct ServerCleanup<'a> {
-    pub(super) claim: &'a Claim,
-    pub(super) member: &'a Member,
-    pub(super) was_granted: bool,
-    pub(super) kept_until: Instant,
-    pub(super) until: Instant,
-    pub(super) convinced: &'a (dyn Fn() + Sync),
-}
-
-impl Undoing for ServerCleanup<'_> {
-    fn claim(&self) -> &Claim {
-        self.claim
-    }
-
-    fn keep(&self) -> Duration {
-        self.kept_until.saturating_duration_since(Instant::now())
-    }
-
-    fn undo(&self) -> BoxFuture<'_, Result<bool, StoreError>> {
-        Box::pin(self.member.undo(self.claim, || self.keep(), self.until))
-    }
-
-    fn was_granted(&self) -> bool {
-        self.was_granted
-    }
-
-    fn is_convinced(&self) {
-        (self.convinced)();
     }
 }
 
@@ -161,10 +75,7 @@ pub(super) struct Members {
 /// The reply of each server, in order, or `None` while it is pending.
 pub(super) type Replies<T> = Vec<Option<Result<T, StoreError>>>;
 
-/// A request to one server. It can outlive its caller.
-pub(super) type Request<T> = BoxFuture<'static, Result<T, StoreError>>;
-
-/// A request whose reply is paired with the index of its server.
+/// A request whose reply is paired with the index of its server. It can outlive its caller.
 type IndexedRequest<T> = BoxFuture<'static, (usize, Result<T, StoreError>)>;
 
 impl Members {
@@ -207,11 +118,28 @@ impl Members {
         candidates.find(|server| !self.servers[*server].is_suspected()).unwrap_or(first % self.len())
     }
 
+    /// Awaits a request to one server, and records whether the server is suspected or no longer slow.
+    pub(super) async fn track<T>(
+        &self,
+        server: usize,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let member = &self.servers[server];
+        let sent_while_slow = member.is_slow().then(Instant::now);
+        let reply = request.await;
+        match &reply {
+            Err(error) if error.is_unasked() => return reply,
+            Err(error) if !is_unreachable(error) => {}
+            reply => member.is_suspected.store(reply.is_err(), Ordering::Release),
+        }
+        if sent_while_slow.is_some_and(|sent| sent.elapsed() <= self.grace_period()) {
+            member.is_slow.store(false, Ordering::Relaxed);
+        }
+        reply
+    }
+
     /// Sends a request to all servers, starting with `lead` if there is one, until `decided` returns `true`.
     /// Returns the replies so far and the pending requests.
-    ///
-    /// Some requests complete without contacting the server. `is_from_server` identifies the replies that
-    /// show that a server is healthy.
     pub(super) async fn broadcast<
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
@@ -219,11 +147,10 @@ impl Members {
         self: &Arc<Self>,
         lead: Option<usize>,
         request: impl Fn(usize) -> F,
-        is_from_server: fn(&T) -> bool,
         decided: impl Fn(&Replies<T>) -> bool,
     ) -> (Replies<T>, Pending<T>) {
         let mut replies: Replies<T> = self.servers.iter().map(|_| None).collect();
-        let mut waves = self.waves(lead, request, is_from_server);
+        let mut waves = self.waves(lead, request);
         let mut in_flight = FuturesUnordered::new();
         let mut began = Instant::now();
         let mut next_wave = began;
@@ -260,8 +187,8 @@ impl Members {
         pending: &mut Pending<T>,
     ) {
         let until = Instant::now() + self.grace_period();
-        while self.expects_more_soon(replies) {
-            let Ok(next) = timeout_at(until, pending.next()).await else {
+        while self.awaited(replies).any(|member| !member.is_slow()) {
+            let Ok(next) = timeout_at(until, pending.0.next()).await else {
                 return self
                     .awaited(replies)
                     .for_each(|member| member.is_slow.store(true, Ordering::Relaxed));
@@ -277,32 +204,22 @@ impl Members {
         self: &Arc<Self>,
         lead: Option<usize>,
         request: impl Fn(usize) -> F,
-        is_from_server: fn(&T) -> bool,
     ) -> Vec<Vec<IndexedRequest<T>>> {
         let (mut first, mut now, mut if_needed) = (Vec::new(), Vec::new(), Vec::new());
         for (server, member) in self.servers.iter().enumerate() {
             let is_suspected = member.is_suspected();
             let has_trial = is_suspected && member.has_trial.swap(true, Ordering::AcqRel);
             let trial = (is_suspected && !has_trial).then(|| Trial { members: Arc::clone(self), server });
-            let sent_while_slow = member.is_slow().then(Instant::now);
-            let members = Arc::clone(self);
-            let put: IndexedRequest<T> = Box::pin(request(server).map(move |reply| {
-                let _trial = trial;
-                if reply.as_ref().map_or_else(|error| !error.is_unasked(), is_from_server) {
-                    let member = &members.servers[server];
-                    member.record_health(&reply);
-                    if sent_while_slow.is_some_and(|asked| asked.elapsed() <= members.grace_period()) {
-                        member.is_slow.store(false, Ordering::Relaxed);
-                    }
-                }
+            let request = request(server).map(move |reply| {
+                drop(trial);
                 (server, reply)
-            }));
+            });
             let wave = match () {
                 () if lead == Some(server) => &mut first,
                 () if has_trial => &mut if_needed,
                 () => &mut now,
             };
-            wave.push(put);
+            wave.push(request.boxed());
         }
         let mut waves = vec![if_needed, now, first];
         waves.retain(|wave| !wave.is_empty());
@@ -310,7 +227,7 @@ impl Members {
     }
 
     /// Returns the time within which a healthy server is expected to reply.
-    pub(super) fn grace_period(&self) -> Duration {
+    fn grace_period(&self) -> Duration {
         self.round_trip() * 2 + TIMER_RESOLUTION
     }
 
@@ -322,11 +239,6 @@ impl Members {
     /// Returns `true` if a reply is pending from a server that is not suspected.
     pub(super) fn has_unsuspected_pending<T>(&self, replies: &Replies<T>) -> bool {
         self.awaited(replies).next().is_some()
-    }
-
-    /// Returns `true` if a reply is pending from a server that is neither suspected nor slow.
-    pub(super) fn expects_more_soon<T>(&self, replies: &Replies<T>) -> bool {
-        self.awaited(replies).any(|member| !member.is_slow())
     }
 
     fn awaited<T>(&self, replies: &Replies<T>) -> impl Iterator<Item = &Member> {
@@ -357,10 +269,6 @@ impl Drop for Trial {
 pub(super) struct Pending<T>(pub(super) FuturesUnordered<IndexedRequest<T>>);
 
 impl<T: Send + 'static> Pending<T> {
-    pub(super) async fn next(&mut self) -> Option<(usize, Result<T, StoreError>)> {
-        self.0.next().await
-    }
-
     /// Completes the requests in a background task.
     pub(super) fn detach(mut self) {
         if !self.0.is_empty() {

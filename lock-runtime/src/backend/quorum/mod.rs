@@ -3,9 +3,13 @@
 //! # Acquisition
 //!
 //! A *round* sends the same token and ttl to all servers concurrently, and succeeds when a majority grants
-//! the lock. As with every backend, the local deadline is measured from before the first request. Once a
+//! the lock. As with every backend, the local deadline is measured from before the requests. Once a
 //! majority is impossible, the round's grants are rolled back. If fewer than a majority replied, the state of
 //! the lock is unknown, so the result is an error instead of "held".
+//!
+//! **Each round has its own token.** A rollback can reach a server at any later time, and must not delete the
+//! grant of a later round. So the caller abandons the token of a lost round, which leaves it to the ordinary
+//! cleanup, and continues with [`Acquisition::successor`] and a new token.
 //!
 //! Concurrent processes can split the vote, so that nobody holds the lock. A caller that is about to give up
 //! therefore retries a split round after a random delay. Retries stop after one response timeout, so that
@@ -39,7 +43,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::backend::found::{Finding, Matches};
 use crate::backend::{
@@ -49,42 +53,44 @@ use crate::backend::{
 use crate::types::error::{StoreError, needs_runtime};
 use crate::types::options::{Mode, OptionFault};
 use crate::types::topology::{Server, ServerRole, Topology, TopologyKind};
-use acquisition::{Acquisition, Acquisitions};
+use crate::types::util::lock;
+pub(crate) use acquisition::Acquisition;
+use acquisition::Leases;
 use inspect::{inspect, search};
-use members::{Members, Pending, Replies, Request, spawn};
-use round::{Round, lead, pause, run_round};
+use members::{Members, Pending, Replies, spawn};
+use round::run_round;
 use tally::{any_of, count, failure};
 
 /// The maximum number of keys that are repaired concurrently on one server.
 const MAX_CONCURRENT_REPAIRS: usize = 64;
 
-/// The maximum number of extra rounds before an inconclusive rejection is reported as "held".
-const EXTRA_ROUNDS: usize = 3;
-
-/// The token and ttl of an extended claim, or `None` unless a majority extended it.
-type HeldToken = Option<(Arc<str>, Duration)>;
-
 pub(crate) struct Quorum {
-    acquisitions: Arc<Acquisitions>,
     members: Arc<Members>,
+    leases: Arc<Leases>,
 }
 
 impl Quorum {
     /// Creates a quorum of servers that reply or fail within `response_timeout`.
     pub(crate) fn new(servers: Vec<Arc<dyn Backend>>, response_timeout: Duration) -> Self {
-        let members = Arc::new(Members::new(servers, response_timeout));
-        Self { acquisitions: Arc::new(Acquisitions::new(&members)), members }
+        Self { members: Arc::new(Members::new(servers, response_timeout)), leases: Arc::default() }
     }
 
-    /// Sends a request to every server and collects replies until `decided` returns `true`.
-    async fn broadcast<T: Send + 'static>(
+    /// Sends a request about `claims` to every server, and collects replies until `decided` returns `true`.
+    async fn broadcast<C: Send + Sync + 'static, T: Send + 'static>(
         &self,
-        make: impl Fn(usize, Arc<dyn Backend>) -> Request<T>,
+        claims: &Arc<C>,
+        request: impl for<'a> Fn(&'a dyn Backend, &'a C) -> StoreFuture<'a, T> + Copy + Send + 'static,
         decided: impl Fn(&Replies<T>) -> bool,
     ) -> Result<(Replies<T>, Pending<T>), StoreError> {
         needs_runtime()?;
-        let request = |server| make(server, Arc::clone(&self.members.get(server).backend));
-        Ok(self.members.broadcast(None, request, |_| true, decided).await)
+        let tracked = |server| {
+            let (members, claims) = (Arc::clone(&self.members), Arc::clone(claims));
+            async move {
+                let request = request(&*members.get(server).backend, &claims);
+                members.track(server, request).await
+            }
+        };
+        Ok(self.members.broadcast(None, tracked, decided).await)
     }
 
     /// Returns the outcome that a majority agrees on, or `None` while it is undecided.
@@ -99,62 +105,43 @@ impl Quorum {
         self.verdict(replies, |extended| extended.answers.get(index)?.as_ref().ok().copied())
     }
 
-    /// Restores keys on servers that have lost them. This runs in the background, so it cannot delay other
-    /// renewals.
-    fn repair(&self, replies: Replies<Extended>, pending: Pending<Extended>, held: Vec<HeldToken>) {
-        let acquisitions = Arc::clone(&self.acquisitions);
+    /// Restores the keys that a server has lost, for each claim that a majority has extended. This runs in the background,
+    /// so it cannot delay other renewals.
+    fn repair(
+        &self,
+        replies: Replies<Extended>,
+        pending: Pending<Extended>,
+        claims: Arc<Vec<Claim>>,
+        verdicts: Vec<Result<bool, StoreError>>,
+    ) {
+        let leases = Arc::clone(&self.leases);
+        let received = replies.into_iter().enumerate().filter_map(|(server, reply)| Some((server, reply?)));
+        let mut all = stream::iter(received).chain(pending.0);
         spawn(async move {
-            let received =
-                replies.into_iter().enumerate().filter_map(|(server, reply)| Some((server, reply?)));
-            let mut all = stream::iter(received).chain(pending.0);
             while let Some((server, reply)) = all.next().await {
-                if let Ok(extended) = reply {
-                    repair_at(&acquisitions, server, extended, &held).await;
+                let Ok(Extended { answers, .. }) = reply else { continue };
+                let lost: Vec<_> = (answers.iter().zip(&verdicts).zip(claims.iter()))
+                    .filter(|(results, _)| matches!(results, (Ok(false), Ok(true))))
+                    .filter_map(|(_, claim)| Some((lock(&leases).get(&claim.token)?.upgrade()?, claim.ttl)))
+                    .collect();
+                for some in lost.chunks(MAX_CONCURRENT_REPAIRS) {
+                    join_all(some.iter().map(|(acquisition, ttl)| acquisition.repair(server, *ttl))).await;
                 }
             }
         });
     }
 }
 
-/// Extends the claims that are marked in `counts` on one server, and returns an error for each of the others.
-/// Fails if no claim has a result.
-async fn extend_counted(
+/// Extends the claims on one server. Fails if no claim has a result.
+async fn extend_at(
     backend: &dyn Backend,
     claims: &[Claim],
-    counts: Vec<bool>,
     within: Duration,
 ) -> Result<Extended, StoreError> {
-    let kept: Vec<_> =
-        claims.iter().zip(&counts).filter_map(|(claim, counts)| counts.then_some(claim)).collect();
-    let Extended { answers: replies, resent } = match &kept[..] {
-        [] => Extended { answers: Vec::new(), resent: false },
-        kept => backend.extend_all(kept, within).await,
-    };
-    let mut replies = replies.into_iter();
-    let reply =
-        |counts: bool| counts.then(|| replies.next()).flatten().unwrap_or_else(|| Err(rollback_error()));
-    let replies: Vec<_> = counts.into_iter().map(reply).collect();
-    match replies.first() {
-        Some(Err(error)) if replies.iter().all(Result::is_err) => Err(error.clone()),
-        _ => Ok(Extended { answers: replies, resent }),
-    }
-}
-
-fn rollback_error() -> StoreError {
-    StoreError::unasked("a grant from an earlier round is being rolled back")
-}
-
-/// Restores the keys that one server has lost and a majority still has.
-async fn repair_at(acquisitions: &Acquisitions, server: usize, extended: Extended, held: &[HeldToken]) {
-    let missing = extended.answers.into_iter().zip(held);
-    let missing = missing.filter(|(reply, _)| matches!(reply, Ok(false)));
-    let lost = missing.filter_map(|(_, held)| {
-        let (token, ttl) = held.as_ref()?;
-        Some((acquisitions.granted(token)?, *ttl))
-    });
-    let lost: Vec<_> = lost.collect();
-    for some in lost.chunks(MAX_CONCURRENT_REPAIRS) {
-        join_all(some.iter().map(|(acquisition, ttl)| Arc::clone(acquisition).repair(server, *ttl))).await;
+    let extended = backend.extend_all(&claims.iter().collect::<Vec<_>>(), within).await;
+    match extended.answers.first() {
+        Some(Err(error)) if extended.answers.iter().all(Result::is_err) => Err(error.clone()),
+        _ => Ok(extended),
     }
 }
 
@@ -195,45 +182,23 @@ impl Backend for Quorum {
     ) -> StoreFuture<'a, AcquireReply> {
         Box::pin(async move {
             needs_runtime()?;
-            let members = &self.members;
-            let acquisition = unanswered.several_as(|| Acquisition::new(&self.acquisitions, claim));
-            let first = if options.watch { lead(members, &acquisition) } else { None };
-            let began = Instant::now();
-            let has_time = || began.elapsed() < members.response_timeout();
-            let mut outcome = run_round(members, &acquisition, options, first).await;
-            let is_giving_up =
-                || !options.watch || options.give_up.is_some_and(|give_up| Instant::now() >= give_up);
-            // A caller that is about to give up needs a conclusive result. The lead may have a stale key that
-            // the other servers lack, and after a split vote nobody may hold the lock.
-            for left in (0..EXTRA_ROUNDS).rev() {
-                let next = match outcome {
-                    Round::Lost { by_lead: true, .. } if is_giving_up() => None,
-                    Round::Lost { is_split: true, .. } if is_giving_up() && has_time() => {
-                        sleep(pause(members, &acquisition)).await;
-                        // The last round queries all servers.
-                        if left > 0 { lead(members, &acquisition) } else { None }
-                    }
-                    _ => break,
-                };
-                outcome = run_round(members, &acquisition, options, next).await;
+            let acquisition = unanswered.quorum_or(|| Acquisition::new(&self.members, Arc::default(), false));
+            let claim = Arc::new(claim.clone());
+            let reply = run_round(&acquisition, &claim, options).await?;
+            if let AcquireReply::Granted { .. } = reply {
+                acquisition.register(claim, &self.leases);
             }
-            match outcome {
-                Round::Won => Ok(AcquireReply::Granted { fence: None }),
-                Round::Lost { key, watch, .. } => Ok(AcquireReply::Held { key, watch }),
-                Round::Unknown(error) => Err(error),
-            }
+            Ok(reply)
         })
     }
 
     fn check<'a>(&'a self, claim: &'a Claim) -> StoreFuture<'a, Check> {
         Box::pin(async move {
             let claim = Arc::new(claim.clone());
-            let check = |_, backend: Arc<dyn Backend>| -> Request<Check> {
-                let claim = Arc::clone(&claim);
-                Box::pin(async move { backend.check(&claim).await })
-            };
             let held = |replies: &Replies<Check>| self.verdict(replies, |check| Some(check.held));
-            let (mut replies, mut pending) = self.broadcast(check, |replies| held(replies).is_some()).await?;
+            let (mut replies, mut pending) = self
+                .broadcast(&claim, |backend, claim| backend.check(claim), |replies| held(replies).is_some())
+                .await?;
             // Only servers that have replied can notify the holder when the key changes.
             self.members.collect_stragglers(&mut replies, &mut pending).await;
             let Some(held) = held(&replies) else { return Err(failure(&replies)) };
@@ -245,20 +210,14 @@ impl Backend for Quorum {
     fn extend_all<'a>(&'a self, claims: &'a [&'a Claim], within: Duration) -> BoxFuture<'a, Extended> {
         Box::pin(async move {
             let all: Arc<Vec<Claim>> = Arc::new(claims.iter().map(|claim| (*claim).clone()).collect());
-            let extend = |server, backend: Arc<dyn Backend>| -> Request<Extended> {
-                let (claims, acquisitions) = (Arc::clone(&all), &self.acquisitions);
-                let counts = claims.iter().map(|claim| acquisitions.counts(&claim.token, server)).collect();
-                Box::pin(async move { extend_counted(&*backend, &claims, counts, within).await })
-            };
             let decided = |replies: &Replies<Extended>| {
                 (0..claims.len()).all(|index| self.is_extended(replies, index).is_some())
             };
-            let (replies, pending) = match self.broadcast(extend, decided).await {
-                Ok(asked) => asked,
-                Err(error) => {
-                    let replies = claims.iter().map(|_| Err(error.clone())).collect();
-                    return Extended { answers: replies, resent: false };
-                }
+            let sent =
+                self.broadcast(&all, move |backend, all| Box::pin(extend_at(backend, all, within)), decided);
+            let (replies, pending) = match sent.await {
+                Ok(sent) => sent,
+                Err(error) => return Extended { answers: vec![Err(error); claims.len()], resent: false },
             };
             let verdicts: Vec<_> = (0..claims.len())
                 .map(|index| self.is_extended(&replies, index).ok_or_else(|| failure(&replies)))
@@ -266,31 +225,15 @@ impl Backend for Quorum {
             // A late extension on a minority of servers cannot block other callers.
             let resent =
                 replies.len() - count(&replies, |extended| !extended.resent) >= self.members.majority();
-            let held = verdicts.iter().zip(claims);
-            let held = held
-                .map(|(held, claim)| matches!(held, Ok(true)).then(|| (Arc::clone(&claim.token), claim.ttl)));
-            self.repair(replies, pending, held.collect());
+            self.repair(replies, pending, all, verdicts.clone());
             Extended { answers: verdicts, resent }
         })
     }
 
     fn extend<'a>(&'a self, claim: &'a Claim, ttl: Duration, _: &'a InDoubt) -> StoreFuture<'a, bool> {
         Box::pin(async move {
-            let claim = Arc::new(claim.clone());
-            let extend = |server, backend: Arc<dyn Backend>| -> Request<Extended> {
-                let (claim, counts) = (Arc::clone(&claim), self.acquisitions.counts(&claim.token, server));
-                Box::pin(async move {
-                    counts.then_some(()).ok_or_else(rollback_error)?;
-                    let held = backend.extend(&claim, ttl, &InDoubt::default()).await?;
-                    Ok(Extended { answers: vec![Ok(held)], resent: false })
-                })
-            };
-            let decided = |replies: &Replies<Extended>| self.is_extended(replies, 0).is_some();
-            let (replies, pending) = self.broadcast(extend, decided).await?;
-            let held = self.is_extended(&replies, 0).ok_or_else(|| failure(&replies));
-            let token = matches!(held, Ok(true)).then(|| (Arc::clone(&claim.token), ttl));
-            self.repair(replies, pending, vec![token]);
-            held
+            let claim = Claim { ttl, ..claim.clone() };
+            self.extend_all(&[&claim], self.members.response_timeout()).await.answers.remove(0)
         })
     }
 
@@ -302,10 +245,11 @@ impl Backend for Quorum {
     ) -> StoreFuture<'a, Released> {
         Box::pin(async move {
             needs_runtime()?;
-            let acquisition = late.several_as(|| Acquisition::held(&self.acquisitions, claim));
+            // A forced release has no record, so any server may have the keys.
+            let acquisition = late.quorum_or(|| Acquisition::new(&self.members, Arc::default(), true));
             acquisition.close();
-            let kept_until = Instant::now() + keep;
-            let release = |server| Arc::clone(&acquisition).release(server, kept_until);
+            let (claim, kept_until) = (Arc::new(claim.clone()), Instant::now() + keep);
+            let release = |server| Arc::clone(&acquisition).release(server, Arc::clone(&claim), kept_until);
             let is_done = |released: &Released| match released {
                 Released::Done => Some(true),
                 Released::Expired | Released::HeldByOther(_) => Some(false),
@@ -313,10 +257,7 @@ impl Backend for Quorum {
                 Released::Unclear(_) => None,
             };
             let decided = |replies: &Replies<Released>| self.verdict(replies, is_done).is_some();
-            // `Expired` may be returned without a request, so it is no evidence of the server's health.
-            let is_from_server = |released: &Released| !matches!(released, Released::Expired);
-            let (mut replies, mut pending) =
-                self.members.broadcast(None, release, is_from_server, decided).await;
+            let (mut replies, mut pending) = self.members.broadcast(None, release, decided).await;
             self.members.collect_stragglers(&mut replies, &mut pending).await;
             pending.detach();
             match self.verdict(&replies, is_done) {
@@ -335,13 +276,11 @@ impl Backend for Quorum {
 
     fn undo<'a>(&'a self, claim: &'a Claim, keep: Duration, _: &'a InDoubt) -> StoreFuture<'a, bool> {
         Box::pin(async move {
-            let claim = Arc::new(claim.clone());
-            let undo = |_, backend: Arc<dyn Backend>| -> Request<bool> {
-                let claim = Arc::clone(&claim);
-                Box::pin(async move { backend.undo(&claim, keep, &InDoubt::default()).await })
-            };
+            let claim = Arc::new((claim.clone(), InDoubt::default()));
             // Wait for every server that is not suspected.
-            let (replies, pending) = self.broadcast(undo, |_| false).await?;
+            let (replies, pending) = self
+                .broadcast(&claim, move |backend, (claim, sent)| backend.undo(claim, keep, sent), |_| false)
+                .await?;
             pending.detach();
             // Once a majority has undone the claim, other callers can acquire the lock.
             if !self.members.has_majority(&replies) {

@@ -1,41 +1,142 @@
-//! One round of an acquisition: requests the lock from the servers, and rolls back the grants if the round is
-//! lost.
+//! One round: requests the lock from the servers, and decides when to retry if the round is lost.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::acquisition::{Acquisition, Vote};
-use super::members::{Members, Pending, Replies, spawn};
+use super::acquisition::Acquisition;
+use super::members::{Members, Replies};
 use super::tally::{any_of, count, errors, errors_differ, failure};
-use crate::backend::{AcquireOptions, AcquireReply, BoxFuture, Watch};
+use crate::backend::{AcquireOptions, AcquireReply, BoxFuture, Claim, Watch};
 use crate::types::error::StoreError;
 use crate::types::holder::Holder;
-use crate::types::util::Jitter;
+use crate::types::util::{Jitter, lock};
 
+/// The maximum number of extra rounds before an inconclusive rejection is reported as "held".
+pub(super) const EXTRA_ROUNDS: usize = 3;
 /// The maximum delay after a split round.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// How long the lead's rejection is trusted. After that all servers are queried, because the lead may have a
 /// stale key that the others lack.
 const LEAD_TRUST: Duration = Duration::from_millis(100);
 
-/// The outcome of a round.
-pub(super) enum Round {
-    Won,
-    Lost {
-        /// Some servers granted the lock, so it is possible that nobody holds it.
-        is_split: bool,
-        /// Only the lead replied.
-        by_lead: bool,
-        /// The index of a key that is held.
-        key: usize,
-        watch: Watch,
-    },
-    /// Too few servers replied.
-    Unknown(StoreError),
+/// What a caller has learned from its lost rounds.
+#[derive(Default)]
+pub(super) struct Contention {
+    /// The number of consecutive split rounds.
+    pub(super) splits: u32,
+    /// Set when the lead begins rejecting rounds on its own. Reset when its key changes.
+    pub(super) lead_trusted_until: Option<Instant>,
+    /// After inconclusive rounds: when the first one began, and their number.
+    inconclusive: Option<(Instant, usize)>,
+}
+
+impl Contention {
+    pub(super) fn is_retrying(&self) -> bool {
+        self.inconclusive.is_some()
+    }
+}
+
+/// Requests the lock once. Unless it is granted, the acquisition is closed and its grants are rolled back.
+pub(super) async fn run_round(
+    acquisition: &Arc<Acquisition>,
+    claim: &Arc<Claim>,
+    options: AcquireOptions<'_>,
+) -> Result<AcquireReply, StoreError> {
+    let (members, contention) = (&acquisition.members, &acquisition.contention);
+    let (majority, lead, now) = (members.majority(), || members.lead(&claim.keys[0]), Instant::now());
+    let (began, extra_rounds) = lock(contention).inconclusive.take().unwrap_or((now, 0));
+    let (is_contended, is_last) = (options.watch || extra_rounds > 0, extra_rounds == EXTRA_ROUNDS);
+    let is_trusted = lock(contention).lead_trusted_until.is_none_or(|until| now < until);
+    let first = (is_contended && is_trusted && !is_last).then(lead);
+
+    let AcquireOptions { watch, names_holder, .. } = options;
+    let request = |server| {
+        let (acquisition, claim, dead) = (Arc::clone(acquisition), Arc::clone(claim), options.dead.to_vec());
+        async move {
+            let options = AcquireOptions { watch, names_holder, dead: &dead, ..AcquireOptions::default() };
+            acquisition.acquire(server, &claim, options).await
+        }
+    };
+    let decided = |replies: &Replies<AcquireReply>| is_decided(members, replies, first);
+    let (mut replies, mut pending) = members.broadcast(first, request, decided).await;
+    let by_lead = is_rejected_by_lead(&replies, first);
+    if !by_lead && grants(&replies) == 0 {
+        // More replies give a better retry time. With grants, skip this so that their rollback is not delayed.
+        members.collect_stragglers(&mut replies, &mut pending).await;
+    }
+    pending.detach();
+    let grants = grants(&replies);
+    if grants >= majority {
+        return Ok(AcquireReply::Granted { fence: None });
+    }
+    acquisition.roll_back(claim).await;
+    if !by_lead && !members.has_majority(&replies) {
+        return Err(failure(&replies));
+    }
+
+    // A caller that is about to give up needs a conclusive result. The lead may have a stale key that the other
+    // servers lack, and after a split vote nobody may hold the lock.
+    let now = Instant::now();
+    let is_giving_up = !watch || options.give_up.is_some_and(|give_up| now >= give_up);
+    let retries =
+        is_giving_up && !is_last && (by_lead || grants > 0 && now - began < members.response_timeout());
+    let pause = {
+        let mut contention = lock(contention);
+        contention.inconclusive = retries.then_some((began, extra_rounds + 1));
+        if by_lead {
+            let until = contention.lead_trusted_until.unwrap_or(now + LEAD_TRUST);
+            contention.lead_trusted_until = Some(if retries { now } else { until });
+        } else {
+            contention.lead_trusted_until = None;
+            contention.splits = if grants > 0 { contention.splits + 1 } else { 0 };
+        }
+        random_pause(members, claim, contention.splits)
+    };
+    if retries && !by_lead {
+        sleep(pause).await;
+    }
+    let rejections = Rejections::of(replies);
+    let key = rejections.key.unwrap_or(0);
+    let watch = if by_lead {
+        rejections.after_lead(contention)
+    } else {
+        rejections.after_several(lead(), majority - grants, pause)
+    };
+    Ok(AcquireReply::Held { key, watch })
+}
+
+fn grants(replies: &Replies<AcquireReply>) -> usize {
+    count(replies, |reply| matches!(reply, AcquireReply::Granted { .. }))
+}
+
+/// Returns `true` if the only reply is a rejection by the lead.
+fn is_rejected_by_lead(replies: &Replies<AcquireReply>, lead: Option<usize>) -> bool {
+    lead.is_some_and(|lead| matches!(replies[lead], Some(Ok(AcquireReply::Held { .. }))))
+        && replies.iter().flatten().count() == 1
+}
+
+/// Returns `true` if the pending replies cannot change the outcome of the round.
+fn is_decided(members: &Members, replies: &Replies<AcquireReply>, lead: Option<usize>) -> bool {
+    let (grants, majority) = (grants(replies), members.majority());
+    let (responders, errors) = (count(replies, |_| true), errors(replies).count());
+    let is_lost = responders - grants + errors >= majority;
+    let is_clear = !errors_differ(replies) || !members.has_unsuspected_pending(replies);
+    // An error is not a rejection: the lock is only known to be held once a majority has replied.
+    grants >= majority
+        || is_lost && (responders >= majority || errors >= majority && is_clear)
+        || is_rejected_by_lead(replies, lead)
+}
+
+/// Returns a random delay of 1 to 1.5 round trips, which doubles with each consecutive split.
+pub(super) fn random_pause(members: &Members, claim: &Claim, splits: u32) -> Duration {
+    let round_trips = members.round_trip() * (1 << (splits.clamp(1, 8) - 1));
+    let mut hasher = DefaultHasher::new();
+    claim.token.hash(&mut hasher);
+    // Jitter removes up to half of `round_trips`.
+    (round_trips / 2 + Jitter::new(hasher.finish()).shorten(round_trips)).min(LONGEST_PAUSE)
 }
 
 /// The details of the rejections in a round.
@@ -48,146 +149,28 @@ struct Rejections {
     changes: Vec<(usize, BoxFuture<'static, ()>)>,
 }
 
-/// Requests the lock once from all servers, starting with `lead` if there is one.
-pub(super) async fn run_round(
-    members: &Arc<Members>,
-    acquisition: &Arc<Acquisition>,
-    options: AcquireOptions<'_>,
-    lead: Option<usize>,
-) -> Round {
-    let request = |server| {
-        let server_options = AcquireOptions {
-            watch: options.watch,
-            names_holder: options.names_holder,
-            ..AcquireOptions::default()
-        };
-        Arc::clone(acquisition).request_vote(server, server_options, options.dead.to_vec())
-    };
-    let majority = members.majority();
-    let is_refused_by_lead = |replies: &Replies<Vote>| {
-        let refusal = |server: usize| matches!(&replies[server], Some(Ok(reply)) if !reply.is_granted());
-        lead.is_some_and(refusal) && replies.iter().flatten().count() == 1
-    };
-    let decided = |replies: &Replies<Vote>| {
-        let grants = count(replies, Vote::is_granted);
-        let (responders, errors) = (count(replies, |_| true), errors(replies).count());
-        let is_lost = responders - grants + errors >= majority;
-        let is_clear = !errors_differ(replies) || !members.has_unsuspected_pending(replies);
-        // An error is not a rejection: the lock is only known to be held once a majority has replied.
-        grants >= majority
-            || is_lost && (responders >= majority || errors >= majority && is_clear)
-            || is_refused_by_lead(replies)
-    };
-    let (mut replies, mut pending) = members.broadcast(lead, request, |_| true, decided).await;
-    if count(&replies, Vote::is_granted) >= majority {
-        acquisition.mark_granted();
-        pending.detach();
-        return Round::Won;
-    }
-    let by_lead = is_refused_by_lead(&replies);
-    if !by_lead && count(&replies, Vote::is_granted) == 0 {
-        // More replies give a better retry time. With grants, skip this so that their rollback is not
-        // delayed.
-        members.collect_stragglers(&mut replies, &mut pending).await;
-    }
-    let (responders, error) = (count(&replies, |_| true), failure(&replies));
-    let grants = count(&replies, Vote::is_granted);
-    let rejections = roll_back_grants(members, acquisition, replies, pending).await;
-    if responders < majority && !by_lead {
-        return Round::Unknown(error);
-    }
-    let key = rejections.key.unwrap_or(0);
-    let watch = acquisition.contention(|contention| {
-        if by_lead {
-            contention.refused_by_lead.get_or_insert_with(Instant::now);
-            return rejections.after_lead(acquisition);
-        }
-        contention.refused_by_lead = None;
-        contention.splits = if grants > 0 { contention.splits + 1 } else { 0 };
-        let pause = random_pause(members, acquisition, contention.splits);
-        rejections.after_several(members.lead(&acquisition.claim.keys[0]), majority - grants, pause)
-    });
-    Round::Lost { is_split: grants > 0, by_lead, key, watch }
-}
-
-/// Returns the server to query first under contention, or `None` if it has been rejecting alone for too long.
-pub(super) fn lead(members: &Members, acquisition: &Acquisition) -> Option<usize> {
-    let is_doubtful = acquisition.contention(|contention| {
-        contention.refused_by_lead.is_some_and(|since| since.elapsed() >= LEAD_TRUST)
-    });
-    (!is_doubtful).then(|| members.lead(&acquisition.claim.keys[0]))
-}
-
-/// Returns the delay before retrying a split round.
-pub(super) fn pause(members: &Members, acquisition: &Acquisition) -> Duration {
-    random_pause(members, acquisition, acquisition.contention(|contention| contention.splits))
-}
-
-/// Returns a random delay of 1 to 1.5 round trips, which doubles with each consecutive split.
-fn random_pause(members: &Members, acquisition: &Acquisition, splits: u32) -> Duration {
-    let round_trips = members.round_trip() * (1 << (splits.clamp(1, 8) - 1));
-    let mut hasher = DefaultHasher::new();
-    (&acquisition.claim.token, splits).hash(&mut hasher);
-    // Jitter removes up to half of `round_trips`.
-    (round_trips / 2 + Jitter::new(hasher.finish()).shorten(round_trips)).min(LONGEST_PAUSE)
-}
-
-/// Rolls back the grants of a lost round, including those that arrive later, and returns the rejections. Slow
-/// rollbacks continue in the background.
-async fn roll_back_grants(
-    members: &Arc<Members>,
-    acquisition: &Arc<Acquisition>,
-    replies: Replies<Vote>,
-    mut pending: Pending<Vote>,
-) -> Rejections {
-    let is_awaited = members.expects_more_soon(&replies);
-    let in_flight = (0..replies.len()).filter(|server| replies[*server].is_none());
-    let mut in_flight: Vec<_> = in_flight.map(|server| acquisition.late_request(server)).collect();
-    let mut rejections = Rejections::default();
-    let mut rollback: Vec<BoxFuture<'static, ()>> = Vec::new();
-    for Vote { attempt, permit } in replies.into_iter().flatten().flatten() {
-        match attempt {
-            AcquireReply::Granted { .. } => rollback.push(Box::pin(permit.roll_back())),
-            AcquireReply::Held { key, watch } => rejections.add(permit.server(), key, watch),
-        }
-    }
-    let late = async move {
-        while let Some((server, reply)) = pending.next().await {
-            if let Ok(Vote { attempt: AcquireReply::Granted { .. }, permit }) = reply {
-                spawn(permit.roll_back());
-            }
-            in_flight.retain(|request| request.server() != server);
-        }
-    };
-    if is_awaited {
-        rollback.push(Box::pin(late));
-    } else {
-        spawn(late);
-    }
-    let mut all = Box::pin(join_all(rollback));
-    if timeout(members.grace_period(), all.as_mut()).await.is_err() {
-        spawn(async move { drop(all.await) });
-    }
-    rejections
-}
-
 impl Rejections {
-    fn add(&mut self, server: usize, key: usize, watch: Watch) {
-        self.key.get_or_insert(key);
-        self.expiries.extend(watch.expires_in);
-        self.holders.extend(watch.holder.map(|holder| *holder));
-        self.changes.extend(watch.changed.map(|changed| (server, changed)));
+    fn of(replies: Replies<AcquireReply>) -> Self {
+        let mut rejections = Self::default();
+        for (server, reply) in replies.into_iter().enumerate() {
+            let Some(Ok(AcquireReply::Held { key, watch })) = reply else { continue };
+            rejections.key.get_or_insert(key);
+            rejections.expiries.extend(watch.expires_in);
+            rejections.holders.extend(watch.holder.map(|holder| *holder));
+            rejections.changes.extend(watch.changed.map(|changed| (server, changed)));
+        }
+        rejections
     }
 
     /// Returns when to retry after a rejection by the lead alone. A change of its key shows that the key was
     /// not stale, so the lead is trusted again.
-    fn after_lead(mut self, acquisition: &Arc<Acquisition>) -> Watch {
+    fn after_lead(mut self, contention: &Arc<Mutex<Contention>>) -> Watch {
         let expires_in = self.expiries.pop().map_or(LEAD_TRUST, |expiry| expiry.min(LEAD_TRUST));
         let changed = self.changes.pop().map(|(_, changed)| -> BoxFuture<'static, ()> {
-            let acquisition = Arc::clone(acquisition);
+            let contention = Arc::clone(contention);
             Box::pin(async move {
                 changed.await;
-                acquisition.contention(|contention| contention.refused_by_lead = None);
+                lock(&contention).lead_trusted_until = None;
             })
         });
         Watch {

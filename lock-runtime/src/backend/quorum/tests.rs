@@ -4,12 +4,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use futures_util::future::join;
-use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::{sleep_until, timeout};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, sleep_until, timeout};
 
+use super::round::{EXTRA_ROUNDS, random_pause};
 use super::*;
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{SentRequest, Settled, Several, Watch};
+use crate::backend::{Cleanup, SentRequest, Settled, Watch};
 use crate::types::error::StoreErrorKind;
 use crate::types::token::Token;
 use crate::types::util::{OneOrMany, lock};
@@ -29,8 +31,6 @@ struct Behaviour {
     is_dead: bool,
     /// Executes requests, but does not reply to acquisitions.
     is_silent: bool,
-    /// Never receives undos.
-    undoes_nothing: bool,
     /// Executes releases and renewals twice, and delivers only the second reply.
     executes_twice: bool,
     /// Replies, but the task that should read the reply is stalled.
@@ -160,7 +160,7 @@ impl Scripted {
         let closes_connection = behaviour.closes_connection.unwrap_or_else(|| self.random(3) == 0);
         let sent = Sent { memory: Arc::clone(&memory), is_done, closes_connection };
         let sent: Arc<dyn SentRequest> = Arc::new(sent);
-        unanswered.sent(Arc::clone(&sent));
+        unanswered.sent(Arc::clone(&sent))?;
         tokio::spawn(async move {
             sleep(behaviour.arrives_after + there).await;
             let output = work(memory).await;
@@ -286,9 +286,6 @@ impl Backend for Scripted {
     fn undo<'a>(&'a self, claim: &'a Claim, keep: Duration, sent: &'a InDoubt) -> StoreFuture<'a, bool> {
         let claim = claim.clone();
         Box::pin(async move {
-            if lock(&self.behaviour).undoes_nothing {
-                return Err(StoreError::new(StoreErrorKind::Connection, "the server is unreachable"));
-            }
             let work = move |memory: Arc<MemoryBackend>| -> BoxFuture<'static, _> {
                 Box::pin(async move { memory.undo(&claim, keep, &InDoubt::default()).await })
             };
@@ -309,6 +306,88 @@ fn quorum(servers: &[Arc<Scripted>]) -> Arc<Quorum> {
 
 fn servers(count: u64, behaviour: Behaviour) -> Vec<Arc<Scripted>> {
     (1..=count).map(|seed| Scripted::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15), behaviour)).collect()
+}
+
+/// One call. Like `Attempt`, it abandons the token of each lost round, but it cleans up in the test's paused time.
+struct Caller {
+    quorum: Arc<Quorum>,
+    claim: Claim,
+    sent: InDoubt,
+    dead: Vec<Arc<str>>,
+}
+
+impl Caller {
+    fn new(quorum: &Arc<Quorum>, claim: &Claim) -> Self {
+        Self { quorum: Arc::clone(quorum), claim: claim.clone(), sent: InDoubt::default(), dead: Vec::new() }
+    }
+
+    async fn acquire(&mut self, options: AcquireOptions<'_>) -> Result<AcquireReply, StoreError> {
+        loop {
+            let options = AcquireOptions { dead: &self.dead, ..options };
+            let reply = self.quorum.acquire(&self.claim, options, &self.sent).await;
+            if matches!(reply, Ok(AcquireReply::Granted { .. })) {
+                return reply;
+            }
+            let lost = self.sent.quorum().unwrap();
+            if !lost.is_over() {
+                self.dead.push(Arc::clone(&self.claim.token));
+                self.clean_up(Duration::ZERO, || ());
+            }
+            (self.claim.token, self.sent) = (claim().token, lost.successor());
+            if !lost.is_inconclusive() {
+                return reply;
+            }
+        }
+    }
+
+    async fn takes(&mut self, options: AcquireOptions<'_>) -> bool {
+        matches!(self.acquire(options).await, Ok(AcquireReply::Granted { .. }))
+    }
+
+    async fn loses(&mut self, options: AcquireOptions<'_>) -> Watch {
+        let Ok(AcquireReply::Held { watch, .. }) = self.acquire(options).await else {
+            panic!("the lock is not reported as held");
+        };
+        watch
+    }
+
+    /// Runs one round of a waiter on all servers, and expects it to be lost.
+    async fn loses_on_all_servers(&mut self) -> Watch {
+        let acquisition =
+            self.sent.quorum_or(|| Acquisition::new(&self.quorum.members, Arc::default(), false));
+        lock(&acquisition.contention).lead_trusted_until = Some(Instant::now());
+        self.loses(waiting()).await
+    }
+
+    /// Starts the cleanup of the current token.
+    fn clean_up(&self, keep: Duration, on_sufficient: impl Fn() + Send + Sync + 'static) -> JoinHandle<()> {
+        let (quorum, claim, began) = (Arc::clone(&self.quorum), self.claim.clone(), Instant::now());
+        let acquisition = self.sent.quorum().unwrap();
+        tokio::spawn(async move {
+            let cleanup = Cleanup {
+                backend: &*quorum,
+                throttle: &Semaphore::new(0),
+                response_timeout: RESPONSE_TIMEOUT,
+                claim: &claim,
+                keep: &|| keep.saturating_sub(began.elapsed()),
+                was_granted: !keep.is_zero(),
+                until: began + RESPONSE_TIMEOUT + claim.ttl,
+                on_sufficient: &on_sufficient,
+            };
+            acquisition.clean_up(cleanup).await;
+        })
+    }
+
+    async fn release(&self) -> Result<Released, StoreError> {
+        self.quorum.release(&self.claim, Duration::ZERO, &self.sent).await
+    }
+}
+
+/// Returns a caller that has acquired the claim in its first round.
+async fn holder(quorum: &Arc<Quorum>, claim: &Claim) -> Caller {
+    let mut caller = Caller::new(quorum, claim);
+    assert!(caller.takes(AcquireOptions::default()).await && caller.claim.token == claim.token);
+    caller
 }
 
 /// A critical section that tracks its holders and their deadlines.
@@ -336,27 +415,25 @@ impl Section {
 async fn contend(quorum: Arc<Quorum>, random: Arc<Scripted>, section: Arc<Section>, over: Arc<AtomicBool>) {
     let some_time = |most| random.random_time(Duration::from_millis(most));
     while !over.load(Ordering::Relaxed) {
-        let (claim, sent) = (claim(), InDoubt::default());
+        let mut caller = Caller::new(&quorum, &claim());
         let options = AcquireOptions { watch: random.random(4) == 0, ..AcquireOptions::default() };
         for _ in 0..8 {
             let sent_at = Instant::now();
-            match quorum.acquire(&claim, options, &sent).await {
+            match caller.acquire(options).await {
                 Ok(AcquireReply::Granted { .. }) => {
                     let until = sent_at + TTL;
                     if until > Instant::now() {
                         section.stay(some_time(300), until).await;
                     }
-                    drop(quorum.release(&claim, Duration::ZERO, &sent).await);
+                    drop(caller.release().await);
                     break;
                 }
                 Ok(AcquireReply::Held { .. }) => sleep(some_time(60)).await,
                 Err(_) => break,
             }
         }
-        if !sent.is_empty() {
-            let several = sent.several().unwrap();
-            let until = Instant::now() + TTL * 2;
-            tokio::spawn(async move { several.settle(Duration::ZERO, until, &|| ()).await });
+        if !caller.sent.is_empty() {
+            caller.clean_up(Duration::ZERO, || ());
         }
     }
 }
@@ -412,37 +489,50 @@ async fn data_loss_causes_a_detected_overlap() {
     assert!(violations > 0, "of {entered}");
 }
 
-async fn takes(quorum: &Quorum, claim: &Claim, options: AcquireOptions<'_>, sent: &InDoubt) -> bool {
-    matches!(quorum.acquire(claim, options, sent).await, Ok(AcquireReply::Granted { .. }))
+/// The rollback of the first round arrives after the second round has set the key again.
+#[tokio::test(start_paused = true)]
+async fn late_rollback_does_not_delete_the_grant_of_a_later_round() {
+    let (servers, quorum, first) = scene("-aa");
+    delay(&servers, &[0, 2, 2]);
+    let mut caller = Caller::new(&quorum, &first);
+    let delay_rollback = async {
+        sleep(MS).await;
+        let (arrives_after, closes_connection) = (TTL / 4, Some(true));
+        servers[0].set_behaviour(Behaviour { arrives_after, closes_connection, ..Behaviour::default() });
+    };
+    join(caller.loses_on_all_servers(), delay_rollback).await;
+    assert!(servers[0].has(&first).await);
+    servers[0].set_behaviour(Behaviour::default());
+    servers[1].lose_data();
+    assert!(caller.takes(AcquireOptions::default()).await, "the abandoned token does not block the round");
+    sleep(TTL / 2).await;
+    assert!(servers[0].has(&caller.claim).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn grant_being_rolled_back_does_not_count_for_renewal() {
-    let servers = servers(3, Behaviour::default());
-    let (quorum, claim, other, sent) = (quorum(&servers), claim(), claim(), InDoubt::default());
-    servers[2].set_behaviour(Behaviour { undoes_nothing: true, ..Behaviour::default() });
-    for server in &servers[..2] {
-        let taken = server.acquire(&other, AcquireOptions::default(), &InDoubt::default()).await;
-        assert!(matches!(taken, Ok(AcquireReply::Granted { .. })));
-    }
-    assert!(!takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
-    for server in &servers[..2] {
-        server.release(&other, Duration::ZERO, &InDoubt::default()).await.unwrap();
-    }
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
-    assert!(quorum.extend(&claim, TTL, &InDoubt::default()).await.unwrap(), "two servers still hold the key");
-    servers[1].set_behaviour(Behaviour { is_dead: true, ..Behaviour::default() });
-    assert!(quorum.extend(&claim, TTL, &InDoubt::default()).await.is_err());
-    assert!(quorum.extend_all(&[&claim], RESPONSE_TIMEOUT).await.answers[0].is_err());
-    // The key expires on that server and is then repaired, so the server counts again.
-    servers[1].set_behaviour(Behaviour::default());
-    for n in 0..5 {
-        let extended = quorum.extend_all(&[&claim], RESPONSE_TIMEOUT).await.answers;
-        assert!(matches!(extended[0], Ok(true)), "{n}: {extended:?}");
-        sleep(TTL / 3).await;
-    }
-    servers[1].set_behaviour(Behaviour { is_dead: true, ..Behaviour::default() });
+async fn token_of_a_lost_round_is_never_sent_again() {
+    let ((servers, quorum, claim), sent) = (scene("-aa"), InDoubt::default());
+    let reply = quorum.acquire(&claim, AcquireOptions::default(), &sent).await;
+    assert!(matches!(reply, Ok(AcquireReply::Held { .. })));
+    servers[1].lose_data();
+    assert!(quorum.acquire(&claim, AcquireOptions::default(), &sent).await.is_err());
+    sleep(RESPONSE_TIMEOUT).await;
+    assert!(!servers[0].has(&claim).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repair_is_not_sent_if_it_connects_after_the_release() {
+    let (servers, quorum, claim) = scene("---");
+    let holder = holder(&quorum, &claim).await;
+    sleep(MS).await;
+    servers[2].lose_data();
+    servers[2].set_behaviour(Behaviour { connects_for: TTL * 3, ..Behaviour::default() });
     assert!(quorum.extend(&claim, TTL, &InDoubt::default()).await.unwrap());
+    sleep(MS).await;
+    assert_eq!(servers[2].attempts.load(Ordering::Relaxed), 2, "the repair is connecting");
+    holder.release().await.unwrap();
+    sleep(TTL * 7 / 2).await;
+    assert!(!servers[2].has(&claim).await);
 }
 
 /// This includes a server whose grant arrives after the round is won, and one that has lost the key.
@@ -450,8 +540,8 @@ async fn grant_being_rolled_back_does_not_count_for_renewal() {
 async fn extension_reaches_every_server() {
     for lose_data in [false, true] {
         let servers = servers(3, Behaviour::default());
-        let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
-        assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+        let (quorum, claim) = (quorum(&servers), claim());
+        let _holder = holder(&quorum, &claim).await;
         if lose_data {
             sleep(Duration::from_millis(1)).await;
             servers[2].lose_data();
@@ -468,9 +558,9 @@ async fn extension_reaches_every_server() {
 #[tokio::test(start_paused = true)]
 async fn unread_reply_does_not_prevent_repair() {
     let servers = servers(3, Behaviour::default());
-    let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
+    let (quorum, claim) = (quorum(&servers), claim());
     servers[2].set_behaviour(Behaviour { is_unread: true, ..Behaviour::default() });
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+    let _holder = holder(&quorum, &claim).await;
     sleep(Duration::from_millis(1)).await;
     servers[2].set_behaviour(Behaviour::default());
     servers[2].lose_data();
@@ -482,35 +572,31 @@ async fn unread_reply_does_not_prevent_repair() {
 #[tokio::test(start_paused = true)]
 async fn unread_reply_leaves_no_key_after_release() {
     let servers = servers(3, Behaviour::default());
-    let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
+    let (quorum, claim) = (quorum(&servers), claim());
     servers[2].set_behaviour(Behaviour { is_unread: true, ..Behaviour::default() });
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+    let holder = holder(&quorum, &claim).await;
     sleep(Duration::from_millis(1)).await;
     servers[2].set_behaviour(Behaviour::default());
-    assert!(matches!(quorum.release(&claim, Duration::ZERO, &sent).await, Ok(Released::Done)));
+    assert!(matches!(holder.release().await, Ok(Released::Done)));
     assert!(servers[2].check(&claim).await.unwrap().held, "no request is sent while a reply is pending");
-    let (several, until) = (sent.several().unwrap(), Instant::now() + TTL * 2);
-    tokio::spawn(async move { several.settle(Duration::ZERO, until, &|| ()).await });
+    holder.clean_up(Duration::ZERO, || ());
     sleep(RESPONSE_TIMEOUT).await;
     assert!(!servers[2].check(&claim).await.unwrap().held);
 }
 
-/// take.
 #[tokio::test(start_paused = true)]
 async fn shutdown_waits_up_to_a_response_timeout_for_the_last_server() {
     for comes_back in [true, false] {
         let servers = servers(3, Behaviour::default());
-        let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
-        assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+        let (quorum, claim) = (quorum(&servers), claim());
+        let holder = holder(&quorum, &claim).await;
         sleep(Duration::from_millis(1)).await;
         servers[2].set_behaviour(Behaviour { is_dead: true, ..Behaviour::default() });
-        assert!(matches!(quorum.release(&claim, Duration::ZERO, &sent).await, Ok(Released::Done)));
-        let (several, began) = (sent.several().unwrap(), Instant::now());
+        assert!(matches!(holder.release().await, Ok(Released::Done)));
+        let began = Instant::now();
         let enough = Arc::<Notify>::default();
         let is_enough = Arc::clone(&enough);
-        tokio::spawn(async move {
-            several.settle(Duration::ZERO, began + TTL, &|| is_enough.notify_one()).await;
-        });
+        holder.clean_up(Duration::ZERO, move || is_enough.notify_one());
         sleep(RESPONSE_TIMEOUT / 4).await;
         if comes_back {
             servers[2].set_behaviour(Behaviour::default());
@@ -525,13 +611,12 @@ async fn shutdown_waits_up_to_a_response_timeout_for_the_last_server() {
 #[tokio::test(start_paused = true)]
 async fn request_is_not_sent_if_it_connects_after_the_release() {
     let servers = servers(3, Behaviour::default());
-    let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
+    let (quorum, claim) = (quorum(&servers), claim());
     let connected = Instant::now() + TTL * 3;
     servers[2].set_behaviour(Behaviour { connects_for: TTL * 3, ..Behaviour::default() });
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
-    assert!(matches!(quorum.release(&claim, Duration::ZERO, &sent).await, Ok(Released::Done)));
-    let until = Instant::now() + RESPONSE_TIMEOUT + TTL;
-    sent.several().unwrap().settle(Duration::ZERO, until, &|| ()).await;
+    let holder = holder(&quorum, &claim).await;
+    assert!(matches!(holder.release().await, Ok(Released::Done)));
+    holder.clean_up(Duration::ZERO, || ()).await.unwrap();
     sleep_until(connected + TTL / 2).await;
     assert!(!servers[2].check(&claim).await.unwrap().held);
 }
@@ -551,8 +636,8 @@ async fn missing_replies_are_not_rejections() {
 #[tokio::test(start_paused = true)]
 async fn renewal_does_not_wait_for_a_repair() {
     let servers = servers(3, Behaviour::default());
-    let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+    let (quorum, claim) = (quorum(&servers), claim());
+    let _holder = holder(&quorum, &claim).await;
     sleep(Duration::from_millis(1)).await;
     servers[2].lose_data();
     servers[2].set_behaviour(Behaviour { is_silent: true, ..Behaviour::default() });
@@ -569,14 +654,14 @@ async fn renewal_does_not_wait_for_a_repair() {
 #[tokio::test(start_paused = true)]
 async fn release_that_was_sent_twice_to_one_server_reports_no_loss() {
     let servers = servers(5, Behaviour::default());
-    let (quorum, claim, sent) = (quorum(&servers), claim(), InDoubt::default());
+    let (quorum, claim) = (quorum(&servers), claim());
     servers[..2]
         .iter()
         .for_each(|server| server.set_behaviour(Behaviour { is_dead: true, ..Behaviour::default() }));
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+    let holder = holder(&quorum, &claim).await;
     servers[..2].iter().for_each(|server| server.set_behaviour(Behaviour::default()));
     servers[2].set_behaviour(Behaviour { executes_twice: true, ..Behaviour::default() });
-    let released = quorum.release(&claim, Duration::ZERO, &sent).await;
+    let released = holder.release().await;
     assert!(matches!(released, Ok(Released::Unclear(_))), "{released:?}");
 }
 
@@ -590,12 +675,11 @@ async fn rejection_by_the_lead_is_trusted_only_briefly() {
     assert!(servers[lead].acquire(&orphan, AcquireOptions::default(), &InDoubt::default()).await.is_ok());
     let attempts = || servers.iter().map(|server| server.attempts.swap(0, Ordering::Relaxed)).sum::<usize>();
     attempts();
-    let (claim, sent, options) =
-        (claim(), InDoubt::default(), AcquireOptions { watch: true, ..AcquireOptions::default() });
-    assert!(!takes(&quorum, &claim, options, &sent).await);
+    let mut caller = Caller::new(&quorum, &claim());
+    assert!(!caller.takes(waiting()).await);
     assert_eq!(attempts(), 1);
     sleep(Duration::from_millis(100)).await;
-    assert!(takes(&quorum, &claim, options, &sent).await);
+    assert!(caller.takes(waiting()).await);
     assert_eq!(attempts(), 5);
 }
 
@@ -605,20 +689,17 @@ async fn lead_stays_trusted_while_its_key_changes() {
     let servers = servers(5, Behaviour::default());
     let quorum = quorum(&servers);
     let lead = &servers[quorum.members.lead("k")];
-    let (claim, sent, options) =
-        (claim(), InDoubt::default(), AcquireOptions { watch: true, ..AcquireOptions::default() });
-    let mut holder = self::claim();
+    let mut caller = Caller::new(&quorum, &claim());
+    let mut holder = claim();
     assert!(lead.acquire(&holder, AcquireOptions::default(), &InDoubt::default()).await.is_ok());
     let attempts = || servers.iter().map(|server| server.attempts.swap(0, Ordering::Relaxed)).sum::<usize>();
     for _ in 0..5 {
         attempts();
-        let Ok(AcquireReply::Held { watch, .. }) = quorum.acquire(&claim, options, &sent).await else {
-            panic!("the lead has the key");
-        };
+        let watch = caller.loses(waiting()).await;
         assert_eq!(attempts(), 1);
         sleep(Duration::from_millis(60)).await;
         assert!(lead.release(&holder, Duration::ZERO, &InDoubt::default()).await.is_ok());
-        holder = self::claim();
+        holder = claim();
         assert!(lead.acquire(&holder, AcquireOptions::default(), &InDoubt::default()).await.is_ok());
         watch.changed.unwrap().await;
     }
@@ -630,36 +711,25 @@ async fn split_round_does_not_wait_for_a_suspected_server() {
     let quorum = quorum(&servers);
     servers[0].set_behaviour(Behaviour { slow: TTL * 1_000, ..Behaviour::default() });
     for _ in 0..2 {
-        let (claim, sent) = (claim(), InDoubt::default());
-        assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
-        assert!(matches!(quorum.release(&claim, Duration::ZERO, &sent).await, Ok(Released::Done)));
+        let holder = holder(&quorum, &claim()).await;
+        assert!(matches!(holder.release().await, Ok(Released::Done)));
         sleep(RESPONSE_TIMEOUT * 2).await;
     }
-    let (half, sent) = (claim(), InDoubt::default());
-    assert!(
-        takes(&quorum, &half, AcquireOptions::default(), &sent).await,
-        "the suspected server gets a trial request"
-    );
-    assert!(servers[1].release(&half, Duration::ZERO, &InDoubt::default()).await.is_ok());
+    // The suspected server gets a trial request.
+    let half = holder(&quorum, &claim()).await;
+    assert!(servers[1].release(&half.claim, Duration::ZERO, &InDoubt::default()).await.is_ok());
     let began = Instant::now();
-    assert!(!takes(&quorum, &claim(), AcquireOptions::default(), &InDoubt::default()).await);
+    assert!(!Caller::new(&quorum, &claim()).takes(AcquireOptions::default()).await);
     assert!(began.elapsed() < RESPONSE_TIMEOUT / 2, "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn delay_grows_with_each_split_round() {
-    let servers = servers(3, Behaviour::default());
-    let quorum = quorum(&servers);
-    let acquisition = Acquisition::new(&quorum.acquisitions, &claim());
-    let mut pauses = Vec::new();
-    for _ in 0..5 {
-        acquisition.contention(|contention| contention.splits += 1);
-        pauses.push(pause(&quorum.members, &acquisition));
-    }
-    let round_trip = quorum.members.round_trip();
-    for (splits, pause) in pauses.into_iter().enumerate() {
-        let expected = round_trip * (1 << splits);
-        assert!((expected..=expected * 3 / 2).contains(&pause), "{pause:?} after {} votes", splits + 1);
+    let (_, quorum, claim) = scene("---");
+    for splits in 1..=5 {
+        let pause = random_pause(&quorum.members, &claim, splits);
+        let expected = quorum.members.round_trip() * (1 << (splits - 1));
+        assert!((expected..=expected * 3 / 2).contains(&pause), "{pause:?} after {splits} splits");
     }
 }
 
@@ -687,33 +757,21 @@ fn delay(servers: &[Arc<Scripted>], millis: &[u32]) {
     }
 }
 
-fn suspect(quorum: &Quorum, server: usize) {
-    quorum
-        .members
-        .get(server)
-        .record_health::<()>(&Err(StoreError::new(StoreErrorKind::Timeout, "no answer")));
+async fn fails(quorum: &Quorum, server: usize, error: StoreError) {
+    assert!(quorum.members.track::<()>(server, async { Err(error) }).await.is_err());
+}
+
+async fn suspect(quorum: &Quorum, server: usize) {
+    fails(quorum, server, StoreError::new(StoreErrorKind::Timeout, "no reply")).await;
 }
 
 fn waiting() -> AcquireOptions<'static> {
     AcquireOptions { watch: true, ..AcquireOptions::default() }
 }
 
-/// Runs a waiter's round on all servers, and expects it to be lost.
-async fn loses(quorum: &Quorum, acquisition: &Arc<Acquisition>) -> Watch {
-    let Round::Lost { watch, .. } = run_round(&quorum.members, acquisition, waiting(), None).await else {
-        panic!("the vote is not lost");
-    };
-    watch
-}
-
 /// Returns the rejection for a caller that does not wait and requests the holder.
-async fn refusal(quorum: &Quorum, claim: &Claim) -> Watch {
-    let (options, sent) =
-        (AcquireOptions { names_holder: true, ..AcquireOptions::default() }, InDoubt::default());
-    let Ok(AcquireReply::Held { watch, .. }) = quorum.acquire(claim, options, &sent).await else {
-        panic!("it is not refused");
-    };
-    watch
+async fn refusal(quorum: &Arc<Quorum>, claim: &Claim) -> Watch {
+    Caller::new(quorum, claim).loses(AcquireOptions { names_holder: true, ..AcquireOptions::default() }).await
 }
 
 /// A key that only the lead has is not a lock, so a waiter must not give up because of it.
@@ -723,7 +781,7 @@ async fn final_attempt_of_a_waiter_queries_all_servers() {
         let (servers, quorum, claim) = scene("---");
         servers[quorum.members.lead("k")].put("a", TTL);
         let options = AcquireOptions { give_up: Some(Instant::now() + left), ..waiting() };
-        assert_eq!(takes(&quorum, &claim, options, &InDoubt::default()).await, is_granted, "{left:?}");
+        assert_eq!(Caller::new(&quorum, &claim).takes(options).await, is_granted, "{left:?}");
     }
 }
 
@@ -735,15 +793,7 @@ async fn split_round_is_retried_only_before_giving_up() {
         if is_split {
             lead.lose_data();
         }
-        assert!(
-            !takes(
-                &quorum,
-                &claim,
-                AcquireOptions { watch, ..AcquireOptions::default() },
-                &InDoubt::default()
-            )
-            .await
-        );
+        Caller::new(&quorum, &claim).loses(AcquireOptions { watch, ..AcquireOptions::default() }).await;
         assert_eq!(lead.attempts.load(Ordering::Relaxed), votes, "split: {is_split}, waits: {watch}");
     }
 }
@@ -759,7 +809,7 @@ async fn split_rounds_are_retried_for_at_most_a_response_timeout() {
     }
     lead.set_behaviour(Behaviour::late(10));
     let began = Instant::now();
-    assert!(!takes(&quorum, &claim, AcquireOptions::default(), &InDoubt::default()).await);
+    assert!(!Caller::new(&quorum, &claim).takes(AcquireOptions::default()).await);
     assert_eq!(lead.attempts.load(Ordering::Relaxed), 2);
     assert!(began.elapsed() < RESPONSE_TIMEOUT * 3, "{:?}", began.elapsed());
 }
@@ -776,14 +826,14 @@ async fn last_retry_of_a_split_round_queries_all_servers() {
 #[tokio::test(start_paused = true)]
 async fn conclusive_round_resets_the_delay() {
     let (servers, quorum, claim) = scene("-ab");
-    let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
-    for _ in 0..3 {
-        loses(&quorum, &acquisition).await;
+    let mut caller = Caller::new(&quorum, &claim);
+    for splits in [1, 2, 3, 0] {
+        if splits == 0 {
+            servers[0].put("a", TTL);
+        }
+        caller.loses_on_all_servers().await;
+        assert_eq!(lock(&caller.sent.quorum().unwrap().contention).splits, splits);
     }
-    assert!(pause(&quorum.members, &acquisition) > quorum.members.round_trip() * 3);
-    servers[0].put("a", TTL);
-    loses(&quorum, &acquisition).await;
-    assert!(pause(&quorum.members, &acquisition) < quorum.members.round_trip() * 2);
 }
 
 /// Replies that arrive shortly after the decision are included.
@@ -797,7 +847,7 @@ async fn lock_expires_when_a_majority_is_free() {
         for (server, seconds) in servers.iter().zip(seconds) {
             server.put("a", Duration::from_secs(seconds));
         }
-        let watch = loses(&quorum, &Acquisition::new(&quorum.acquisitions, &claim)).await;
+        let watch = Caller::new(&quorum, &claim).loses_on_all_servers().await;
         assert_eq!(watch.expires_in, Some(Duration::from_secs(expected)), "{seconds:?}");
     }
 }
@@ -807,7 +857,7 @@ async fn lock_expires_when_a_majority_is_free() {
 async fn release_at_any_server_wakes_a_waiter() {
     for server in 0..3 {
         let (servers, quorum, claim) = scene("aaa");
-        let watch = loses(&quorum, &Acquisition::new(&quorum.acquisitions, &claim)).await;
+        let watch = Caller::new(&quorum, &claim).loses_on_all_servers().await;
         let began = Instant::now();
         servers[server].memory().delete("k");
         timeout(MS * 5, watch.changed.unwrap()).await.unwrap();
@@ -828,16 +878,8 @@ async fn holder_is_named_only_if_the_servers_agree() {
 #[tokio::test(start_paused = true)]
 async fn key_with_a_dead_token_is_free() {
     let (_, quorum, claim) = scene("aaa");
-    let dead = ["a".into()];
-    assert!(
-        takes(
-            &quorum,
-            &claim,
-            AcquireOptions { dead: &dead, ..AcquireOptions::default() },
-            &InDoubt::default()
-        )
-        .await
-    );
+    let mut caller = Caller { dead: vec!["a".into()], ..Caller::new(&quorum, &claim) };
+    assert!(caller.takes(AcquireOptions::default()).await);
 }
 
 /// After a majority of errors, the last server is awaited only if it determines the kind of error.
@@ -858,65 +900,29 @@ async fn failed_round_waits_only_to_determine_the_error_kind() {
 async fn grant_is_rolled_back_as_soon_as_the_round_is_lost() {
     let (servers, quorum, claim) = scene("-aaaa");
     delay(&servers, &[0, 1, 1, 1, 50]);
-    let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
+    let mut caller = Caller::new(&quorum, &claim);
     let is_kept = async {
         sleep(MS * 2).await;
         servers[0].has(&claim).await
     };
-    assert!(!join(loses(&quorum, &acquisition), is_kept).await.1);
-}
-
-/// A late grant will be rolled back, so its server counts for a renewal only afterwards.
-#[tokio::test(start_paused = true)]
-async fn server_does_not_count_while_its_reply_to_a_lost_round_is_pending() {
-    let (servers, quorum, claim) = scene("aaa--");
-    delay(&servers, &[0, 0, 0, 20, 60]);
-    let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
-    loses(&quorum, &acquisition).await;
-    delay(&servers, &[0; 5]);
-    servers[..3].iter().for_each(|server| server.lose_data());
-    assert!(matches!(run_round(&quorum.members, &acquisition, waiting(), None).await, Round::Won));
-    for expected in [[false, false], [true, false], [true, true]] {
-        assert_eq!([3, 4].map(|server| quorum.acquisitions.counts(&claim.token, server)), expected);
-        sleep(MS * 40).await;
-    }
-}
-
-/// The rollback task was dropped with its runtime, but its undo may still delete the key. Until that is
-/// impossible, neither a round nor a repair may set the key.
-#[tokio::test(start_paused = true)]
-async fn key_that_may_still_be_undone_is_not_set_again() {
-    let (servers, quorum, claim) = scene("---");
-    let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
-    let vote = || Arc::clone(&acquisition).request_vote(0, waiting(), Vec::new());
-    drop(vote().await.unwrap().permit.roll_back());
-    sleep(TTL * 3 / 2).await;
-    assert!(vote().await.is_err());
-    Arc::clone(&acquisition).repair(0, TTL).await;
-    assert!(!servers[0].has(&claim).await);
-    sleep(TTL / 2).await;
-    assert!(vote().await.unwrap().is_granted());
+    assert!(!join(caller.loses_on_all_servers(), is_kept).await.1);
 }
 
 /// A late request sets the key just before the repair, which must still extend it.
 #[tokio::test(start_paused = true)]
 async fn repair_succeeds_on_its_own_token() {
-    let (servers, quorum, claim) = scene("ccc");
-    Acquisition::held(&quorum.acquisitions, &claim).repair(0, TTL * 9).await;
+    let (servers, quorum, claim) = scene("---");
+    let holder = holder(&quorum, &claim).await;
+    holder.sent.quorum().unwrap().repair(0, TTL * 9).await;
     sleep(TTL * 8).await;
     assert!(servers[0].has(&claim).await);
 }
 
-/// A server that does not count for one lease still renews the others.
 #[tokio::test(start_paused = true)]
 async fn batched_renewals_are_counted_separately() {
     let (_, quorum, held) = scene("ccx");
-    let returning = claim();
-    let acquisition = Acquisition::new(&quorum.acquisitions, &returning);
-    let _out = acquisition.late_request(0);
-    acquisition.mark_granted();
-    let replies = quorum.extend_all(&[&returning, &held], TTL).await.answers;
-    assert!(matches!(replies[..], [Err(_), Ok(true)]), "{replies:?}");
+    let replies = quorum.extend_all(&[&claim(), &held], TTL).await.answers;
+    assert!(matches!(replies[..], [Ok(false), Ok(true)]), "{replies:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -964,29 +970,33 @@ async fn undo_needs_replies_from_a_majority() {
 /// The release contacts only the servers that granted the lock.
 #[tokio::test(start_paused = true)]
 async fn confirmed_release_leaves_no_cleanup_or_state() {
-    let ((servers, quorum, claim), sent) = (scene("--a"), InDoubt::default());
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
+    let (servers, quorum, claim) = scene("--a");
+    let holder = holder(&quorum, &claim).await;
     sleep(MS).await;
-    assert!(sent.may_be_granted());
-    quorum.release(&claim, Duration::ZERO, &sent).await.unwrap();
+    assert!(!holder.sent.is_empty());
+    holder.release().await.unwrap();
     assert_eq!([0, 1, 2].map(|server| servers[server].new_requests()), [2, 2, 1]);
-    assert!(sent.is_empty());
-    drop(sent);
+    assert!(holder.sent.is_empty());
+    drop(holder);
     assert_eq!(Arc::strong_count(&claim.token), 1);
 }
 
-/// Simulates a retry that the first server granted while the first attempt is in flight for another `way`.
+/// Returns a holder whose request to the first server is in flight for another `way`, and whose repair has overtaken it.
 async fn overtaken(
     server: &Scripted,
-    acquisition: &Arc<Acquisition>,
+    quorum: &Arc<Quorum>,
+    claim: &Claim,
     way: Duration,
-    closes_connection: bool,
-) {
-    let (arrives_after, closes_connection) = (RESPONSE_TIMEOUT + way, Some(closes_connection));
+    closes: bool,
+) -> Caller {
+    let (arrives_after, closes_connection) = (RESPONSE_TIMEOUT + way, Some(closes));
     server.set_behaviour(Behaviour { arrives_after, closes_connection, ..Behaviour::default() });
-    assert!(Arc::clone(acquisition).request_vote(0, waiting(), Vec::new()).await.is_err());
+    let holder = holder(quorum, claim).await;
+    sleep(RESPONSE_TIMEOUT + MS).await;
     server.set_behaviour(Behaviour::default());
-    assert!(Arc::clone(acquisition).request_vote(0, waiting(), Vec::new()).await.unwrap().is_granted());
+    holder.sent.quorum().unwrap().repair(0, claim.ttl).await;
+    assert!(server.has(claim).await);
+    holder
 }
 
 /// Cleanup must neither shorten a retained key nor mistake it for the key of a late attempt.
@@ -994,14 +1004,13 @@ async fn overtaken(
 async fn late_attempt_is_undone_after_the_release() {
     for keep in [Duration::ZERO, TTL / 4] {
         let (servers, quorum, claim) = scene("---");
-        let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
-        overtaken(&servers[0], &acquisition, TTL / 2, true).await;
+        let holder = overtaken(&servers[0], &quorum, &claim, TTL / 2, true).await;
         let began = Instant::now();
-        Arc::clone(&acquisition).release(0, began + keep).await.unwrap();
-        let settled = tokio::spawn(async move { acquisition.settle(keep, began + TTL, &|| ()).await });
+        quorum.release(&claim, keep, &holder.sent).await.unwrap();
+        let settled = holder.clean_up(keep, || ());
         sleep(TTL / 8).await;
         assert_eq!(servers[0].has(&claim).await, !keep.is_zero());
-        sleep_until(began + TTL * 3 / 4).await;
+        sleep_until(began + TTL * 9 / 10).await;
         assert!(!servers[0].has(&claim).await, "{keep:?}");
         assert_eq!(
             settled.is_finished(),
@@ -1017,9 +1026,8 @@ async fn key_of_a_late_attempt_is_removed_promptly() {
     for closes_connection in [false, true] {
         let ((servers, quorum, claim), ttl) = (scene("---"), TTL * 4);
         let claim = Claim { ttl, ..claim };
-        let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
-        overtaken(&servers[0], &acquisition, ttl / 3, closes_connection).await;
-        tokio::spawn(async move { acquisition.settle(Duration::ZERO, Instant::now() + ttl, &|| ()).await });
+        let holder = overtaken(&servers[0], &quorum, &claim, ttl / 3, closes_connection).await;
+        holder.clean_up(Duration::ZERO, || ());
         for time in [RESPONSE_TIMEOUT / 2, ttl / 3 + ttl / 8] {
             sleep(time).await;
             assert!(!servers[0].has(&claim).await, "connection closed: {closes_connection}, after {time:?}");
@@ -1029,9 +1037,15 @@ async fn key_of_a_late_attempt_is_removed_promptly() {
 
 #[tokio::test(start_paused = true)]
 async fn undo_is_retried_on_a_dead_server_until_the_key_expires() {
-    let ((_, quorum, claim), until) = (scene("x--"), Instant::now() + TTL);
-    let undone = timeout(TTL * 2, quorum.members.get(0).undo(&claim, || Duration::ZERO, until)).await;
-    assert!(undone.unwrap().is_err() && Instant::now() >= until);
+    let (servers, quorum, claim) = scene("---");
+    let holder = holder(&quorum, &claim).await;
+    sleep(MS).await;
+    servers[0].set_behaviour(Behaviour::dead());
+    holder.release().await.unwrap();
+    let (began, _) = (Instant::now(), servers[1].new_requests());
+    holder.clean_up(Duration::ZERO, || ()).await.unwrap();
+    assert_eq!(began.elapsed(), RESPONSE_TIMEOUT + TTL);
+    assert_eq!(servers[1].new_requests(), 0, "the other servers are not contacted");
 }
 
 #[tokio::test(start_paused = true)]
@@ -1072,11 +1086,11 @@ async fn next_server_replaces_an_unresponsive_lead() {
         let members = &quorum.members;
         let key = (0..100).map(|n| format!("order:{n}")).find(|key| members.lead(key) == first).unwrap();
         for error in [StoreError::new(StoreErrorKind::Refused, "full"), StoreError::unasked("not sent")] {
-            members.get(first).record_health::<()>(&Err(error));
+            fails(&quorum, first, error).await;
             assert_eq!(members.lead(&key), first);
         }
         for silent in 1..=3 {
-            suspect(&quorum, members.lead(&key));
+            suspect(&quorum, members.lead(&key)).await;
             assert_eq!(members.lead(&key), (first + silent) % 3);
         }
     }
@@ -1086,7 +1100,7 @@ async fn next_server_replaces_an_unresponsive_lead() {
 async fn slow_lead_is_not_waited_for() {
     let ((servers, quorum, claim), began) = (scene("---"), Instant::now());
     servers[quorum.members.lead("k")].set_behaviour(Behaviour::late(50));
-    assert!(takes(&quorum, &claim, waiting(), &InDoubt::default()).await);
+    assert!(Caller::new(&quorum, &claim).takes(waiting()).await);
     assert!(began.elapsed() < MS * 5, "{:?}", began.elapsed());
 }
 
@@ -1108,9 +1122,9 @@ async fn suspected_server_gets_one_request_at_a_time() {
 async fn suspected_servers_are_awaited_if_a_majority_needs_them() {
     let (servers, quorum, claim) = scene("---");
     delay(&servers, &[0, 50, 50]);
-    suspect(&quorum, 1);
-    suspect(&quorum, 2);
-    assert!(takes(&quorum, &claim, AcquireOptions::default(), &InDoubt::default()).await);
+    suspect(&quorum, 1).await;
+    suspect(&quorum, 2).await;
+    assert!(Caller::new(&quorum, &claim).takes(AcquireOptions::default()).await);
 }
 
 /// A release waits two round trips for the last server. The round-trip time is averaged over many replies.
@@ -1134,10 +1148,10 @@ async fn slow_server_delays_the_first_call_only() {
         let servers = servers(3, Behaviour::default());
         let quorum = quorum(&servers);
         let cycle = async || {
-            let (claim, other, sent, began) = (claim(), claim(), InDoubt::default(), Instant::now());
-            assert!(takes(&quorum, &claim, AcquireOptions::default(), &sent).await);
-            assert!(!takes(&quorum, &other, AcquireOptions::default(), &InDoubt::default()).await);
-            quorum.release(&claim, Duration::ZERO, &sent).await.unwrap();
+            let (claim, other, began) = (claim(), claim(), Instant::now());
+            let holder = holder(&quorum, &claim).await;
+            assert!(!Caller::new(&quorum, &other).takes(AcquireOptions::default()).await);
+            holder.release().await.unwrap();
             began.elapsed()
         };
         for _ in 0..2 {
@@ -1152,26 +1166,4 @@ async fn slow_server_delays_the_first_call_only() {
             sleep(TTL * 2).await;
         }
     }
-}
-
-/// An undo whose connection has closed may still arrive and delete the grant of a later round.
-#[tokio::test(start_paused = true)]
-async fn server_misses_rounds_while_an_undo_is_in_doubt() {
-    let (servers, quorum, claim) = scene("---");
-    let acquisition = Acquisition::new(&quorum.acquisitions, &claim);
-    let vote = || Arc::clone(&acquisition).request_vote(0, waiting(), Vec::new());
-    let granted = vote().await.unwrap();
-    servers[0].set_behaviour(Behaviour {
-        arrives_after: TTL * 3 / 4,
-        closes_connection: Some(true),
-        ..Behaviour::default()
-    });
-    tokio::spawn(granted.permit.roll_back());
-    sleep(MS).await;
-    servers[0].set_behaviour(Behaviour::default());
-    sleep(TTL / 2).await;
-    assert!(!servers[0].has(&claim).await, "a second undo has arrived");
-    assert!(vote().await.is_err());
-    sleep(TTL).await;
-    assert!(vote().await.unwrap().is_granted());
 }

@@ -96,7 +96,7 @@ impl Connection {
             Kind::Owned(Owned { pipeliner, .. }) => {
                 let breaker = pipeliner.replication.as_ref().filter(|_| framing.is_gated);
                 let _trial = breaker.map(|breaker| breaker.admit()).transpose()?;
-                in_doubt.sent(Arc::<Kind>::clone(&self.0));
+                in_doubt.sent(Arc::<Kind>::clone(&self.0))?;
                 (pipeliner.request(command, framing).await, request_id(&self.0))
             }
             Kind::External(external) => Box::pin(external.request(command, in_doubt)).await?,

@@ -208,7 +208,7 @@ impl External {
         in_doubt: &InDoubt,
     ) -> Result<(Result<Value, Failure>, usize), Failure> {
         let request = self.send(cmd).await?;
-        in_doubt.sent(Arc::<ExternalRequest>::clone(&request));
+        in_doubt.sent(Arc::<ExternalRequest>::clone(&request))?;
         let reply = request.reply().await.and_then(Value::extract_error);
         Ok((reply.map_err(Failure::from), request_id(&request)))
     }

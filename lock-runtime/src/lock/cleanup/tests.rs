@@ -1,9 +1,9 @@
 use std::future::{pending, ready};
-use std::sync::mpsc;
 
 use super::*;
+use crate::backend::quorum::Quorum;
 use crate::backend::tests::RESPONSE_TIMEOUT;
-use crate::backend::{SentRequest, Settled, Several};
+use crate::backend::{Backend, BoxFuture, Claim, SentRequest, Settled};
 use crate::lock::tests::{Refusing, Reply, Scripted, TTL};
 
 /// Promise 5.
@@ -11,7 +11,7 @@ use crate::lock::tests::{Refusing, Reply, Scripted, TTL};
 async fn a_failed_cleanup_is_retried_about_once_a_second() {
     let server = Arc::<Refusing>::default();
     let lease = server.lease(TTL);
-    Cleanup::new(&lease.shared, &lease, None, true, true).run(&InDoubt::default()).await;
+    clean_up(&lease.shared, &lease, None, &InDoubt::default(), true, true).await;
     assert!((30..=40).contains(&server.requests()), "{}", server.requests());
     assert!(server.busiest_second() <= 10);
 }
@@ -39,13 +39,13 @@ impl SentRequest for Path {
     }
 }
 
-async fn clean_up(lease: &LeaseRef, path: Option<Settled>, was_queued: bool) {
+async fn settle(lease: &LeaseRef, path: Option<Settled>, was_queued: bool) {
     let in_doubt = InDoubt::default();
-    in_doubt.sent(Arc::new(Path(path)));
+    in_doubt.sent(Arc::new(Path(path))).unwrap();
     if was_queued {
         in_doubt.ticket_for(&lease.claim);
     }
-    Cleanup::new(&lease.shared, lease, Some(Arc::clone(&lease.state)), false, true).run(&in_doubt).await;
+    clean_up(&lease.shared, lease, Some(Arc::clone(&lease.state)), &in_doubt, false, true).await;
 }
 
 /// Promise 3, promise 5: a queue position needs a separate undo, and one request sets the key at most once.
@@ -55,7 +55,7 @@ async fn a_cleanup_sends_only_the_undos_that_are_needed() {
         [(Settled::Undone, false, 0), (Settled::Undone, true, 1), (Settled::ConnectionEnded, false, 1)]
     {
         let (backend, shared) = Scripted::start(&[]);
-        clean_up(&shared.granted(TTL), Some(path), was_queued).await;
+        settle(&shared.granted(TTL), Some(path), was_queued).await;
         assert_eq!(lock(&backend.undone).len(), undos, "{path:?}, {was_queued}");
     }
 }
@@ -69,7 +69,7 @@ async fn a_request_on_a_stalled_connection_is_undone_on_another_for_a_whole_ttl(
         sleep(TTL / 2).await;
         assert!(shared.registry.list().is_empty());
     };
-    futures_util::future::join(clean_up(&lease, None, false), halfway).await;
+    futures_util::future::join(settle(&lease, None, false), halfway).await;
     let undone = lock(&backend.undone);
     assert!(undone[0].0 < RESPONSE_TIMEOUT / 2, "{undone:?}");
     assert_eq!(undone.last().unwrap().0, RESPONSE_TIMEOUT + TTL);
@@ -81,35 +81,8 @@ async fn an_undo_preserves_the_retention() {
     let (backend, shared) = Scripted::start(&[]);
     let lease = shared.granted(TTL);
     lease.retention().add_nested(lease.now() + TTL);
-    clean_up(&lease, Some(Settled::Answered), false).await;
+    settle(&lease, Some(Settled::Answered), false).await;
     assert_eq!(*lock(&backend.undone), [(Duration::ZERO, TTL)]);
-}
-
-/// A request that reports, when it is cleaned up, whether a shutdown would wait for that.
-struct Late(LeaseRef, mpsc::Sender<bool>);
-
-impl Late {
-    fn report(&self) {
-        self.1.send(!self.0.shared.registry.list().is_empty()).unwrap();
-    }
-}
-
-impl SentRequest for Late {
-    fn settle<'a>(&'a self, _: &'a Claim, _: Duration) -> BoxFuture<'a, Settled> {
-        self.report();
-        Box::pin(ready(Settled::Undone))
-    }
-}
-
-impl Several for Late {
-    fn is_over(&self) -> bool {
-        false
-    }
-
-    fn settle(self: Arc<Self>, _: Duration, _: Instant, _: &(dyn Fn() + Sync)) -> BoxFuture<'_, ()> {
-        self.report();
-        Box::pin(ready(()))
-    }
 }
 
 /// Promise 3, promise 5.
@@ -117,16 +90,16 @@ impl Several for Late {
 async fn after_a_release_a_shutdown_waits_only_for_quorum_servers_that_may_have_the_key() {
     for (is_quorum, held, waits) in [(false, TTL / 2, false), (true, TTL / 2, true), (true, TTL, false)] {
         let (lease, in_doubt) = (Arc::<Refusing>::default().lease(TTL), InDoubt::default());
-        let (report, reported) = mpsc::channel();
-        let late = Arc::new(Late(lease.clone(), report));
         if is_quorum {
-            in_doubt.several_as(|| late);
+            let server = || Arc::<Refusing>::default() as Arc<dyn Backend>;
+            let quorum = Quorum::new(vec![server(), server(), server()], RESPONSE_TIMEOUT);
+            assert!(quorum.release(&lease.claim, Duration::ZERO, &in_doubt).await.is_err());
         } else {
-            in_doubt.sent(late);
+            in_doubt.sent(Arc::new(Path(None))).unwrap();
         }
         sleep(held).await;
+        // These servers never confirm an undo, so the cleanup is still running.
         after_release(&lease, &in_doubt);
-        drop(in_doubt);
-        assert_eq!(reported.recv(), Ok(waits), "{is_quorum}, {held:?}");
+        assert_eq!(!lease.shared.registry.list().is_empty(), waits, "{is_quorum}, {held:?}");
     }
 }

@@ -1,0 +1,40 @@
+//! Each round of an acquisition has its own token.
+
+use lock_runtime::ReleaseOutcome;
+use tests::monitor::Monitor;
+use tests::quorum::QuorumSet;
+use tests::{PATIENCE, eventually};
+
+use super::{KEY, TTL, all_gone, patient};
+
+/// Promise 1, promise 2: the rollback of a lost round cannot delete the lease's keys, and the lease knows its token.
+#[tokio::test]
+async fn a_lease_has_the_token_of_the_round_that_won() {
+    let quorum = QuorumSet::start(3).await;
+    let (locks, servers) = (patient(&quorum).await, quorum.servers());
+    for server in &servers[1..] {
+        server.set_px(KEY, "somebody", 60_000).await;
+    }
+    let monitor = Monitor::attach(&servers[0]);
+    let waiting = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let granted = monitor.wait_for(|command| command.is("SET") && command.args[1] == KEY).await;
+    // A later command that names the token shows that its round was lost.
+    monitor
+        .wait_for(|command| command.is_script_on(KEY) && command.args.last() == Some(&granted.args[2]))
+        .await;
+    for server in &servers[1..] {
+        server.del(KEY).await;
+    }
+    let guard = waiting.await.unwrap().unwrap();
+    assert_ne!(guard.token(), granted.args[2]);
+    eventually("a majority has the lease's token", PATIENCE, async || {
+        let mut holders = 0;
+        for server in servers {
+            holders += usize::from(server.get(KEY).await.as_deref() == Some(guard.token()));
+        }
+        holders >= 2
+    })
+    .await;
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
+    all_gone(&quorum).await;
+}
