@@ -11,22 +11,20 @@
 
 use std::any::type_name;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::future::{Future, pending, poll_fn, ready};
-use std::io;
-use std::mem::replace;
+use std::convert::Infallible;
+use std::future::{Future, ready};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::thread::panicking;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::future::join_all;
 use redis::aio::ConnectionLike;
 use redis::{Cmd, ErrorKind, RedisError, RedisResult, ServerErrorKind, Value};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::command::{Request, pipeline};
@@ -36,7 +34,6 @@ use super::timeout::{Deadline, await_until};
 use crate::backend::{BoxFuture, Claim, InDoubt, SentRequest, Settled, request_id};
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::key::hash_tag;
-use crate::types::util::lock;
 
 /// Connection types that never resend. They are named as text because most belong to crates or features that this
 /// crate does not use. A missing type makes some outcomes unclear, never wrong.
@@ -46,130 +43,19 @@ const SEND_ONCE: [&str; 3] = [
     "deadpool_redis::Connection",
 ];
 
-pub(crate) struct External {
-    connection: Box<dyn Transport>,
-    may_resend: bool,
-    /// The connection has rejected a pipeline with keys of several slots.
-    split_by_slot: AtomicBool,
-}
-
-type ReplyFuture<T> = BoxFuture<'static, RedisResult<T>>;
-
-trait Transport: Send + Sync {
-    /// Resolves once a connection is available. The command is sent only when the inner future is polled.
-    fn send(&self, cmd: Cmd) -> ReplyFuture<ReplyFuture<Value>>;
-    fn send_all(&self, commands: Vec<Cmd>) -> ReplyFuture<Vec<Value>>;
-}
-
-impl<C: ConnectionLike + Clone + Send + Sync + 'static> Transport for C {
-    fn send(&self, cmd: Cmd) -> ReplyFuture<ReplyFuture<Value>> {
-        let mut connection = self.clone();
-        let reply: ReplyFuture<Value> = Box::pin(async move { connection.req_packed_command(&cmd).await });
-        Box::pin(ready(Ok(reply)))
-    }
-
-    fn send_all(&self, commands: Vec<Cmd>) -> ReplyFuture<Vec<Value>> {
-        let (mut connection, pipeline) = (self.clone(), pipeline(commands));
-        Box::pin(async move { connection.req_packed_commands(&pipeline, 0, pipeline.len()).await })
-    }
-}
-
-/// Takes a connection from the application's pool for each request.
-struct Pool<F> {
-    get: F,
-    /// A checkout is continuing without its caller.
-    has_orphan: Arc<AtomicBool>,
-}
-
-impl<F, G, C, E> Pool<F>
-where
-    F: Fn() -> G,
-    G: Future<Output = Result<C, E>> + Send + 'static,
-    C: Send + 'static,
-    E: fmt::Display,
-{
-    fn connection(&self) -> PoolRequest<C> {
-        let connection = (self.get)();
-        PoolRequest {
-            connection: Box::pin(async move { connection.await.map_err(pool_error) }),
-            is_over: false,
-            has_orphan: Arc::clone(&self.has_orphan),
-        }
-    }
-}
-
 /// How long a request or checkout continues after its caller has gone.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A pending checkout.
-///
-/// Some pools connect only while they are polled. If connecting took longer than any caller waits, it would never
-/// finish. So a dropped checkout continues in a task, and the next caller gets the connection. Only one continues at
-/// a time, because each competes with real callers for the pool.
-struct PoolRequest<C: Send + 'static> {
-    connection: ReplyFuture<C>,
-    is_over: bool,
-    has_orphan: Arc<AtomicBool>,
-}
+type AnyConnection = Box<dyn ConnectionLike + Send>;
 
-impl<C: Send + 'static> Future for PoolRequest<C> {
-    type Output = RedisResult<C>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let reply = self.connection.as_mut().poll(cx);
-        self.is_over = reply.is_ready();
-        reply
-    }
-}
-
-impl<C: Send + 'static> Drop for PoolRequest<C> {
-    fn drop(&mut self) {
-        let Ok(runtime) = Handle::try_current() else { return };
-        if self.is_over || self.has_orphan.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let (connection, making) =
-            (replace(&mut self.connection, Box::pin(pending())), OrphanGuard(Arc::clone(&self.has_orphan)));
-        runtime.spawn(async move {
-            let _making = making;
-            drop(timeout(ABANDONED_TIMEOUT, connection).await);
-        });
-    }
-}
-
-/// Clears `has_orphan` when dropped.
-struct OrphanGuard(Arc<AtomicBool>);
-
-impl Drop for OrphanGuard {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Release);
-    }
-}
-
-impl<F, G, C, E> Transport for Pool<F>
-where
-    F: Fn() -> G + Send + Sync,
-    G: Future<Output = Result<C, E>> + Send + 'static,
-    C: ConnectionLike + Send + 'static,
-    E: fmt::Display + 'static,
-{
-    fn send(&self, cmd: Cmd) -> ReplyFuture<ReplyFuture<Value>> {
-        let connection = self.connection();
-        Box::pin(async move {
-            let mut connection = connection.await?;
-            let reply: ReplyFuture<Value> =
-                Box::pin(async move { connection.req_packed_command(&cmd).await });
-            Ok(reply)
-        })
-    }
-
-    fn send_all(&self, commands: Vec<Cmd>) -> ReplyFuture<Vec<Value>> {
-        let (connection, pipeline) = (self.connection(), pipeline(commands));
-        Box::pin(async move {
-            let mut connection = connection.await?;
-            connection.req_packed_commands(&pipeline, 0, pipeline.len()).await
-        })
-    }
+pub(crate) struct External {
+    /// Provides the connection for one request.
+    get: Box<dyn Fn() -> BoxFuture<'static, RedisResult<AnyConnection>> + Send + Sync>,
+    /// Has one permit, for the checkout that continues without its caller.
+    abandoned_checkouts: Arc<Semaphore>,
+    may_resend: bool,
+    /// The connection has rejected a pipeline with keys of several slots.
+    split_by_slot: AtomicBool,
 }
 
 fn pool_error(error: impl fmt::Display) -> RedisError {
@@ -179,7 +65,7 @@ fn pool_error(error: impl fmt::Display) -> RedisError {
 
 impl External {
     pub(crate) fn new<C: ConnectionLike + Clone + Send + Sync + 'static>(connection: C) -> Self {
-        Self::of::<C>(Box::new(connection))
+        Self::pool(move || ready(Ok::<_, Infallible>(connection.clone())))
     }
 
     pub(crate) fn pool<G, C, E>(get: impl Fn() -> G + Send + Sync + 'static) -> Self
@@ -188,13 +74,16 @@ impl External {
         C: ConnectionLike + Send + 'static,
         E: fmt::Display + 'static,
     {
-        Self::of::<C>(Box::new(Pool { get, has_orphan: Arc::default() }))
-    }
-
-    /// `C` is the type that sends the commands.
-    fn of<C>(connection: Box<dyn Transport>) -> Self {
-        let may_resend = !SEND_ONCE.contains(&type_name::<C>());
-        Self { connection, may_resend, split_by_slot: AtomicBool::new(false) }
+        let get = move || -> BoxFuture<'static, _> {
+            let connection = get();
+            Box::pin(async move { Ok(Box::new(connection.await.map_err(pool_error)?) as AnyConnection) })
+        };
+        Self {
+            get: Box::new(get),
+            abandoned_checkouts: Arc::new(Semaphore::new(1)),
+            may_resend: !SEND_ONCE.contains(&type_name::<C>()),
+            split_by_slot: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn may_resend(&self) -> bool {
@@ -202,14 +91,26 @@ impl External {
     }
 
     /// Sends a command. Returns its result and its [`request_id`] in `in_doubt`, or an error if it was not sent.
+    ///
+    /// A command that was sent continues if the caller is cancelled: only its reply proves that it can no longer be
+    /// executed, and frees a pooled connection.
     pub(crate) async fn request(
         &self,
         cmd: Cmd,
         in_doubt: &InDoubt,
     ) -> Result<(Result<Value, Failure>, usize), Failure> {
-        let request = self.send(cmd).await?;
+        let mut connection = self.checkout().await.map_err(|error| {
+            StoreError::new(StoreErrorKind::Connection, error.to_string()).because(&error)
+        })?;
+        let (answered, is_answered) = watch::channel(false);
+        let request = Arc::new(ExternalRequest { may_resend: self.may_resend, is_answered });
         in_doubt.sent(Arc::<ExternalRequest>::clone(&request))?;
-        let reply = request.reply().await.and_then(Value::extract_error);
+        let send = async move {
+            let reply = connection.req_packed_command(&cmd).await;
+            answered.send_replace(reply.as_ref().err().is_none_or(|error| error.code().is_some()));
+            reply.and_then(Value::extract_error)
+        };
+        let reply = Detaching { work: Some(Box::pin(send)), limit: None }.await;
         Ok((reply.map_err(Failure::from), request_id(&request)))
     }
 
@@ -233,12 +134,18 @@ impl External {
         await_until(deadline.at(), pin!(renew)).await
     }
 
-    /// Obtains a connection for the command. Nothing is sent if this future is dropped.
-    async fn send(&self, cmd: Cmd) -> Result<Arc<ExternalRequest>, StoreError> {
-        let reply = self.connection.send(cmd).await.map_err(|error| {
-            StoreError::new(StoreErrorKind::Connection, error.to_string()).because(&error)
-        })?;
-        Ok(ExternalRequest::new(reply, self.may_resend))
+    /// Obtains a connection.
+    ///
+    /// Some pools connect only while they are polled. If connecting took longer than any caller waits, it would never
+    /// finish. So a cancelled checkout continues, and the next caller gets the connection. Only one continues at a time,
+    /// because each competes with real callers for the pool.
+    fn checkout(&self) -> Detaching<'_, RedisResult<AnyConnection>> {
+        Detaching { work: Some((self.get)()), limit: Some(&self.abandoned_checkouts) }
+    }
+
+    async fn send_pipeline(&self, commands: Vec<Cmd>) -> RedisResult<Vec<Value>> {
+        let pipeline = pipeline(commands);
+        self.checkout().await?.req_packed_commands(&pipeline, 0, pipeline.len()).await
     }
 
     /// Sends one command for each claim. If the pipeline has to be split by slot, each part ends at `give_up`, so
@@ -251,7 +158,7 @@ impl External {
     ) -> Vec<Result<Value, RedisError>> {
         let count = commands.len();
         if !self.split_by_slot.load(Ordering::Acquire) {
-            match self.connection.send_all(commands.clone()).await {
+            match self.send_pipeline(commands.clone()).await {
                 Err(error) if error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) && count > 1 => {
                     self.split_by_slot.store(true, Ordering::Release);
                 }
@@ -267,7 +174,7 @@ impl External {
             commands.push(command);
         }
         let sent = groups.into_values().map(|(indices, commands)| {
-            let (count, replies) = (commands.len(), self.connection.send_all(commands));
+            let (count, replies) = (commands.len(), self.send_pipeline(commands));
             async move {
                 let late = |_| Err(io::Error::from(io::ErrorKind::TimedOut).into());
                 let replies = timeout_at(give_up, replies).await.unwrap_or_else(late);
@@ -280,115 +187,60 @@ impl External {
     }
 }
 
-/// A command that was handed to the connection.
+/// A future that continues in a task if it is dropped inside a runtime.
 ///
-/// It keeps running if its caller is cancelled: only the reply proves that it can no longer be executed, and frees a
-/// pooled connection.
-pub(crate) struct ExternalRequest {
+/// Until then its caller polls it, so that the application's connection runs in the caller's task and tracing span.
+struct Detaching<'a, T: Send + 'static> {
+    work: Option<BoxFuture<'static, T>>,
+    /// If there is a limit, the task needs one of its permits.
+    limit: Option<&'a Arc<Semaphore>>,
+}
+
+impl<T: Send + 'static> Future for Detaching<'_, T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        // Taken out, so that work that has panicked is not continued.
+        let Some(mut work) = self.work.take() else { return Poll::Pending };
+        let output = work.as_mut().poll(cx);
+        self.work = output.is_pending().then_some(work);
+        output
+    }
+}
+
+impl<T: Send + 'static> Drop for Detaching<'_, T> {
+    fn drop(&mut self) {
+        if let Some(work) = self.work.take()
+            && let Ok(runtime) = Handle::try_current()
+            && let Ok(permit) = self.limit.map(|limit| Arc::clone(limit).try_acquire_owned()).transpose()
+        {
+            runtime.spawn(async move {
+                let _permit = permit;
+                drop(timeout(ABANDONED_TIMEOUT, work).await);
+            });
+        }
+    }
+}
+
+/// A command that was handed to the connection.
+struct ExternalRequest {
     may_resend: bool,
-    progress: Mutex<Progress>,
-    has_ended: Notify,
-}
-
-enum Progress {
-    Waiting(ReplyFuture<Value>),
-    /// A task is waiting for the reply.
-    Spawned,
-    Ended(Settled),
-}
-
-/// An error reply also needs cleanup, because a script may have failed halfway.
-fn settled_by(reply: &RedisResult<Value>) -> Settled {
-    match reply {
-        Err(error) if error.code().is_none() => Settled::ConnectionEnded,
-        _ => Settled::Answered,
-    }
-}
-
-impl ExternalRequest {
-    fn new(reply: ReplyFuture<Value>, may_resend: bool) -> Arc<Self> {
-        Arc::new(Self {
-            may_resend,
-            progress: Mutex::new(Progress::Waiting(reply)),
-            has_ended: Notify::new(),
-        })
-    }
-
-    /// Waits for the reply. If this future is dropped, a task takes over.
-    pub(crate) async fn reply(self: &Arc<Self>) -> RedisResult<Value> {
-        let _caller = CallerGuard(self);
-        poll_fn(|cx| self.poll(cx)).await
-    }
-
-    fn poll(&self, cx: &mut Context<'_>) -> Poll<RedisResult<Value>> {
-        let mut progress = lock(&self.progress);
-        let Progress::Waiting(reply) = &mut *progress else { return Poll::Pending };
-        let reply = Pin::new(reply).poll(cx);
-        if let Poll::Ready(reply) = &reply {
-            *progress = Progress::Ended(settled_by(reply));
-        }
-        reply
-    }
-
-    fn end(&self, settled: Settled) {
-        *lock(&self.progress) = Progress::Ended(settled);
-        self.has_ended.notify_waiters();
-    }
-}
-
-/// Moves an unfinished request to a task when its caller is cancelled.
-struct CallerGuard<'a>(&'a Arc<ExternalRequest>);
-
-impl Drop for CallerGuard<'_> {
-    fn drop(&mut self) {
-        // Without a runtime, or after the connection has panicked, cleanup polls the request instead.
-        let Some(runtime) = Handle::try_current().ok().filter(|_| !panicking()) else { return };
-        let mut progress = lock(&self.0.progress);
-        match replace(&mut *progress, Progress::Spawned) {
-            Progress::Waiting(reply) => {
-                drop(progress);
-                let alone = SpawnGuard(Arc::clone(self.0));
-                runtime.spawn(async move {
-                    let reply = timeout(ABANDONED_TIMEOUT, reply).await;
-                    alone.0.end(reply.map_or(Settled::ConnectionEnded, |reply| settled_by(&reply)));
-                });
-            }
-            other => *progress = other,
-        }
-    }
-}
-
-/// Reports a closed connection if the task is dropped with its runtime.
-struct SpawnGuard(Arc<ExternalRequest>);
-
-impl Drop for SpawnGuard {
-    fn drop(&mut self) {
-        if matches!(*lock(&self.0.progress), Progress::Spawned) {
-            self.0.end(Settled::ConnectionEnded);
-        }
-    }
+    /// Set by any reply, including an error reply. The channel closes without it if the connection fails or the command
+    /// is dropped.
+    is_answered: watch::Receiver<bool>,
 }
 
 impl SentRequest for ExternalRequest {
     fn settle<'a>(&'a self, _: &'a Claim, _: Duration) -> BoxFuture<'a, Settled> {
         Box::pin(async move {
-            loop {
-                let ended = self.has_ended.notified();
-                let is_waiting = match &*lock(&self.progress) {
-                    Progress::Ended(settled) => return *settled,
-                    Progress::Waiting(_) => true,
-                    Progress::Spawned => false,
-                };
-                if is_waiting {
-                    return settled_by(&poll_fn(|cx| self.poll(cx)).await);
-                }
-                ended.await;
-            }
+            let is_answered = self.is_answered.clone().wait_for(|is_answered| *is_answered).await.is_ok();
+            // An error reply also needs an undo, because a script may have failed halfway.
+            if is_answered { Settled::Answered } else { Settled::ConnectionEnded }
         })
     }
 
     fn may_be_resent(&self) -> bool {
-        self.may_resend && !matches!(*lock(&self.progress), Progress::Ended(Settled::Answered))
+        self.may_resend && !*self.is_answered.borrow()
     }
 }
 
@@ -404,12 +256,15 @@ fn per_command(replies: RedisResult<Vec<Value>>, count: usize) -> Vec<RedisResul
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use futures_util::FutureExt as _;
     use redis::{Pipeline, RedisFuture};
     use tokio::time::sleep;
 
     use super::*;
     use crate::backend::redis::tests::{claim, error};
+    use crate::types::util::lock;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -417,12 +272,14 @@ mod tests {
     #[derive(Clone, Default)]
     struct Unknown {
         refusal: &'static str,
+        /// The error for a command, or `None` for `OK`.
+        failure: Option<RedisError>,
         pipelines: Arc<Mutex<Vec<usize>>>,
     }
 
     impl ConnectionLike for Unknown {
         fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
-            Box::pin(sleep(SECOND).map(|()| Ok(Value::Okay)))
+            Box::pin(sleep(SECOND).map(|()| self.failure.clone().map_or(Ok(Value::Okay), Err)))
         }
 
         fn req_packed_commands<'a>(
@@ -446,13 +303,14 @@ mod tests {
         unanswered.requests().remove(0)
     }
 
-    #[test]
-    fn error_reply_settles_a_request_but_a_disconnect_does_not() {
+    #[tokio::test(start_paused = true)]
+    async fn error_reply_settles_a_request_but_a_disconnect_does_not() {
         let refused = redis::make_extension_error("OOM".to_owned(), None);
-        let ended = RedisError::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
-        assert_eq!(settled_by(&Err(refused)), Settled::Answered);
-        assert_eq!(settled_by(&Ok(Value::Nil)), Settled::Answered);
-        assert_eq!(settled_by(&Err(ended)), Settled::ConnectionEnded);
+        let ended = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        for (failure, settled) in [(refused, Settled::Answered), (ended, Settled::ConnectionEnded)] {
+            let request = abandoned(&External::new(Unknown { failure: Some(failure), ..Unknown::default() }));
+            assert_eq!(request.settle(&claim("a"), Duration::ZERO).await, settled);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -466,13 +324,14 @@ mod tests {
     }
 
     #[test]
-    fn cleanup_polls_a_request_dropped_outside_a_runtime() {
-        let (answer, answered) = tokio::sync::oneshot::channel::<Value>();
-        let request = ExternalRequest::new(Box::pin(async { Ok(answered.await.unwrap()) }), false);
-        assert!(request.reply().now_or_never().is_none());
-        assert_eq!(request.settle(&claim("a"), Duration::ZERO).now_or_never(), None);
-        answer.send(Value::Nil).unwrap();
-        assert_eq!(request.settle(&claim("a"), Duration::ZERO).now_or_never(), Some(Settled::Answered));
+    fn request_dropped_outside_a_runtime_may_still_arrive() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let (external, in_doubt) = (External::new(Unknown::default()), InDoubt::default());
+        let mut request = Box::pin(external.request(redis::cmd("SET"), &in_doubt));
+        assert!(runtime.block_on(async { request.as_mut().now_or_never() }).is_none());
+        drop(request);
+        let settled = in_doubt.requests()[0].settle(&claim("a"), Duration::ZERO).now_or_never();
+        assert_eq!(settled, Some(Settled::ConnectionEnded));
     }
 
     #[test]
@@ -495,7 +354,7 @@ mod tests {
         });
         for _ in 0..2 {
             for _ in 0..3 {
-                assert!(external.send(redis::cmd("SET")).now_or_never().is_none());
+                assert!(external.checkout().now_or_never().is_none());
             }
             sleep(2 * SECOND).await;
             assert_eq!(made.try_iter().count(), 1);
