@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::ConnectionInfo;
 use tokio::time::sleep;
@@ -14,7 +15,7 @@ use crate::backend::redis::tls::{self, Tls};
 use crate::backend::redis::{
     Cluster, ConnectConfig, Deployment, DialSettings, Endpoint, Expected, Node, RedisBackend, Sentinels,
 };
-use crate::backend::{Backend, Danger, DangerKind};
+use crate::backend::{Backend, Danger, DangerKind, StoreFuture};
 use crate::observe;
 use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
 use crate::types::util::Backoff;
@@ -111,7 +112,13 @@ fn quorum(
 impl Servers {
     /// Opens the first connections and returns the unsafe server settings. Fails if any server is misconfigured, or
     /// if no majority is reachable.
-    pub(crate) async fn probe(&self) -> Result<Vec<Danger>, StoreError> {
+    ///
+    /// The future's type is erased, so that the connection code is not compiled again in the application's crate.
+    pub(crate) fn probe(&self) -> StoreFuture<'_, Vec<Danger>> {
+        Box::pin(self.probe_all())
+    }
+
+    async fn probe_all(&self) -> Result<Vec<Danger>, StoreError> {
         needs_runtime()?;
         let probes = self.backends.iter().map(|(_, backend)| async move {
             let dangers = backend.connect(self.within, self.used).await?;
@@ -123,7 +130,7 @@ impl Servers {
             Ok::<_, StoreError>((dangers, identity))
         });
         let (mut dangers, mut failures, mut identities) = (Vec::new(), Vec::new(), Vec::new());
-        for ((server, _), probed) in self.backends.iter().zip(join_all(probes).await) {
+        for ((server, _), probed) in self.backends.iter().zip(join_all(probes.map(FutureExt::boxed)).await) {
             match probed {
                 Ok((found, identity)) => {
                     if let Some((other, _)) =

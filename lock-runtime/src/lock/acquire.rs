@@ -24,7 +24,7 @@ use super::registry::{Activity, Entry};
 use super::release::Release;
 use super::renew::Renewal;
 use super::{Permit, Shared};
-use crate::backend::{AcquireOptions, InDoubt, Queues, Watch};
+use crate::backend::{AcquireOptions, BoxFuture, InDoubt, Queues, Watch};
 use crate::observe::{self, Acquired};
 use crate::queue::{Arrival, Fairness, Rejection, Wait};
 use crate::types::error::{KeptKey, LockError, LockName, StoreError, StoreErrorKind, needs_runtime};
@@ -103,8 +103,15 @@ impl Acquisition<'_> {
                 other => reply = Some(other),
             }
         }
-        // Boxed, so that its state is not part of every uncontended call.
-        Box::pin(self.contend(reply)).await
+        self.contend_boxed(reply).await
+    }
+
+    /// Keeps the state of waiting out of every uncontended call, and its code out of the application's crate.
+    fn contend_boxed(
+        &mut self,
+        reply: Option<Result<Reply, StoreError>>,
+    ) -> BoxFuture<'_, Result<Granted, LockError>> {
+        Box::pin(self.contend(reply))
     }
 
     /// Acquires under contention. `reply` is the result of a request that was already sent.

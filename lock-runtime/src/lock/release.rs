@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::time::sleep;
 
 use super::attempt::{Attempt, Handoff};
@@ -111,7 +112,7 @@ impl Release {
         let is_retry = std::mem::replace(&mut self.is_unconfirmed, true);
         let (released, handoff) = if let Some((waiter, request, attempt)) = self.next_waiter(retention) {
             // Boxed, so that its state is not part of every release.
-            let (released, handoff) = Box::pin(attempt.send_with_release(&lease.claim, &request)).await?;
+            let (released, handoff) = attempt.send_with_release(&lease.claim, &request).boxed().await?;
             (released, handoff.map(|handoff| (waiter, handoff)))
         } else if let Some(released) = lease.shared.backend.release_now(&lease.claim, retention) {
             (released, None)

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, timeout};
@@ -175,7 +175,7 @@ impl Acquisition {
             drop(timeout(cleanup.response_timeout, done.wait_for(|done| !done.contains(&false))).await);
             (cleanup.on_sufficient)();
         };
-        join(join_all(each), sufficient).await;
+        join(join_all(each.map(FutureExt::boxed)), sufficient).await;
     }
 }
 

@@ -280,6 +280,6 @@ impl<T: Send + 'static> Pending<T> {
 /// Spawns a task on the current runtime, if there is one.
 pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     if let Ok(runtime) = needs_runtime() {
-        runtime.spawn(task);
+        runtime.spawn(task.boxed());
     }
 }

@@ -41,6 +41,7 @@ mod tally;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
@@ -125,7 +126,8 @@ impl Quorum {
                     .filter_map(|(_, claim)| Some((lock(&leases).get(&claim.token)?.upgrade()?, claim.ttl)))
                     .collect();
                 for some in lost.chunks(MAX_CONCURRENT_REPAIRS) {
-                    join_all(some.iter().map(|(acquisition, ttl)| acquisition.repair(server, *ttl))).await;
+                    join_all(some.iter().map(|(acquisition, ttl)| acquisition.repair(server, *ttl).boxed()))
+                        .await;
                 }
             }
         });

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use redis::{Cmd, RedisError, Value};
 use tokio::time::{Instant, sleep};
@@ -196,7 +197,7 @@ impl Client {
                     match await_or_stall(began, stall_at, deadline.at(), progress, attempt.as_mut()).await {
                         Waited::Replied(result) => result,
                         Waited::Stalled if self.router.reconnects() => {
-                            match Box::pin(self.race(attempt, &connection, call, &route)).await {
+                            match self.race(attempt, &connection, call, &route).boxed().await {
                                 Race::Original(result) => result,
                                 Race::Final(result) => return result,
                             }

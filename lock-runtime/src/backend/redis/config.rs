@@ -6,7 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion, RedisError};
+use redis::aio::MultiplexedConnection;
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion, RedisError,
+    RedisResult,
+};
 
 use super::address::NOT_TLS_HINT;
 use super::error;
@@ -72,6 +76,14 @@ pub(crate) struct DialSettings {
     pub(crate) native_release: bool,
     /// How many replicas must acknowledge a lock, and the time limit for that.
     pub(crate) replicas: Option<(u32, Duration)>,
+}
+
+/// Opens a socket and authenticates. The future's type is erased, because each copy of its code is large.
+pub(crate) fn dial(
+    client: Client,
+    config: AsyncConnectionConfig,
+) -> BoxFuture<'static, RedisResult<MultiplexedConnection>> {
+    Box::pin(async move { client.get_multiplexed_async_connection_with_config(&config).await })
 }
 
 /// Everything needed to open a connection except the address.

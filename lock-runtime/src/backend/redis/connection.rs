@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use redis::{Cmd, ConnectionAddr, RedisError, Value};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -99,7 +100,7 @@ impl Connection {
                 in_doubt.sent(Arc::<Kind>::clone(&self.0))?;
                 (pipeliner.request(command, framing).await, request_id(&self.0))
             }
-            Kind::External(external) => Box::pin(external.request(command, in_doubt)).await?,
+            Kind::External(external) => external.request(command, in_doubt).boxed().await?,
         };
         let is_resolved = match &result {
             Ok(_) => true,
@@ -160,7 +161,7 @@ impl Connection {
                 _ => Err(()),
             }
         };
-        Box::pin(tracking.accepted.get_or_try_init(enable)).await.ok().copied()
+        tracking.accepted.get_or_try_init(enable).boxed().await.ok().copied()
     }
 
     fn tracking(&self) -> Option<&Arc<Tracking>> {

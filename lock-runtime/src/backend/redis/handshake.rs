@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join;
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -14,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::config::{ConnectConfig, Credentials, is_closed_by_peer, tls_hint};
+use super::config::{ConnectConfig, Credentials, dial, is_closed_by_peer, tls_hint};
 use super::connection::{Connection, Health, Owned, ServerHealth};
 use super::dns::Resolver;
 use super::error::{self, ErrorClass};
@@ -104,7 +105,7 @@ impl Handshake {
         runtime: &Handle,
     ) -> Result<Connection, StoreError> {
         let Opened { mut connection, tracking, valid_for, ended, channels, subscribed } =
-            self.negotiate(address, runtime).await?;
+            self.negotiate(address, runtime).boxed().await?;
         if let Some(replication) = &self.replication {
             replication.check(&mut connection).await.map_err(|error| error.at(address))?;
         }
@@ -135,13 +136,13 @@ impl Handshake {
     /// Opens a connection with as many features as the server supports. Every connection negotiates again, because
     /// the address may lead to a different server after a failover.
     async fn negotiate(&self, address: &ConnectionAddr, runtime: &Handle) -> Result<Opened, StoreError> {
-        let mut opened = self.open_full(address, runtime).await;
+        let mut opened = self.open_full(address, runtime).boxed().await;
         // twemproxy disconnects on `HELLO`, `CLIENT` and `SCRIPT`. A server that is restarting disconnects too, so
         // the restricted connection is used only if the full handshake fails again after `PING` has succeeded.
         if self.expected == Expected::Standalone && matches!(opened, Err(Failure::Closed(_))) {
             match self.open_restricted(address).await {
                 Ok(restricted) => {
-                    opened = self.open_full(address, runtime).await;
+                    opened = self.open_full(address, runtime).boxed().await;
                     if matches!(opened, Err(Failure::Closed(_))) {
                         self.options.set_restricted(true);
                         // Records why waiters have to poll.
@@ -201,8 +202,7 @@ impl Handshake {
         // The crate's own setup reports every error reply to `AUTH` as a wrong password, even from a full server.
         let no_setup = RedisConnectionInfo::default().set_skip_set_lib_name();
         let client = Client::open(info.clone().set_redis_settings(no_setup)).map_err(failure)?;
-        let mut connection =
-            client.get_multiplexed_async_connection_with_config(&self.config()).await.map_err(failure)?;
+        let mut connection = dial(client, self.config()).await.map_err(failure)?;
         let settings = info.redis_settings();
         if let Some(password) = settings.password() {
             let user = settings.username().filter(|user| *user != "default");
@@ -280,7 +280,7 @@ impl Handshake {
             };
             is_subscribed.store(subscribed, Ordering::Release);
         };
-        runtime.spawn(task).abort_handle()
+        runtime.spawn(task.boxed()).abort_handle()
     }
 
     fn config(&self) -> AsyncConnectionConfig {
@@ -302,7 +302,7 @@ impl Handshake {
             let pushes =
                 Pushes { tracking: Arc::clone(&tracking), ended: Arc::clone(&ended), options, releases };
             let config = self.config().set_push_sender(pushes);
-            match client.get_multiplexed_async_connection_with_config(&config).await {
+            match dial(client, config).await {
                 Ok(connection) => {
                     return Ok(Opened {
                         tracking: Some(tracking),
@@ -315,7 +315,7 @@ impl Handshake {
             }
         }
         let (client, valid_for) = self.options.client(address, None).await?;
-        match (client.get_multiplexed_async_connection_with_config(&self.config()).await, rejection) {
+        match (dial(client, self.config()).await, rejection) {
             (Ok(connection), _) => Ok(Opened::new(connection, valid_for)),
             // The crate hides the server's reply to `AUTH`, so the reply to `HELLO` may be the only explanation.
             (Err(error), Some(rejection)) if error.kind() == ErrorKind::AuthenticationFailed => Err(self
@@ -358,7 +358,7 @@ impl Handshake {
                 }
             }
         };
-        runtime.spawn(task).abort_handle()
+        runtime.spawn(task.boxed()).abort_handle()
     }
 
     /// Sends `AUTH` with fresh credentials, and returns their lifetime.

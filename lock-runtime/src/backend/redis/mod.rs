@@ -41,6 +41,7 @@ mod warnings;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join_all, join3};
 use tokio::time::Instant;
 
@@ -142,7 +143,7 @@ impl RedisBackend {
         match reply {
             Ok(Reply { value, maybe_duplicate, .. }) => match reply::parse_release(&value)? {
                 None => Ok(Released::Done),
-                Some(lost) => Box::pin(self.found_instead(claim, lost, maybe_duplicate)).await,
+                Some(lost) => self.found_instead(claim, lost, maybe_duplicate).boxed().await,
             },
             // The key is not a string. Readers may have acquired it after an earlier attempt released it.
             Err(Failure::Reply(error)) if is_wrong_type(&error) => {
@@ -188,7 +189,7 @@ impl RedisBackend {
             let answers = replies.into_iter().map(|reply| reply::parse_held(reply.map_err(Failure::from)));
             return Extended { answers: answers.collect(), resent: false };
         }
-        let renewals = join_all(claims.iter().map(|claim| self.renew(claim, deadline))).await;
+        let renewals = join_all(claims.iter().map(|claim| self.renew(claim, deadline).boxed())).await;
         let resent = renewals.iter().any(|(_, may_arrive_late)| *may_arrive_late);
         Extended { answers: renewals.into_iter().map(|(held, _)| held).collect(), resent }
     }

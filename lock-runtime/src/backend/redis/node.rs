@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use redis::ConnectionAddr;
 use tokio::runtime::{Handle, Id};
@@ -162,7 +163,7 @@ impl Node {
             lock(&self.entries.0).iter().find(is_stalled).map(|entry| entry.key.1)
         });
         let lane = stalled_lane.unwrap_or_else(|| self.lane_index(lane, &self.next_to_connect));
-        let connect = Arc::clone(self).connect(lane, runtime.clone(), stalled.cloned());
+        let connect = Arc::clone(self).connect(lane, runtime.clone(), stalled.cloned()).boxed();
         await_until(deadline.at(), pin!(connect)).await.unwrap_or_else(|| Err(deadline.error()))
     }
 
@@ -191,10 +192,10 @@ impl Node {
                 sleep_until(began + RECONNECT_PAUSE).await;
             }
             let began = Instant::now();
-            let existing = if stalled.is_none() { self.revalidate(key).await } else { None };
+            let existing = if stalled.is_none() { self.revalidate(key).boxed().await } else { None };
             let result = match existing {
                 Some(connection) => Ok(connection),
-                None => self.open_hedged(lane, &runtime).await,
+                None => self.open_hedged(lane, &runtime).boxed().await,
             };
             match &result {
                 Ok(connection) => self.install(key, connection, stalled.as_ref()),
@@ -237,13 +238,13 @@ impl Node {
     /// Opens a connection within the connect timeout, which includes the handshake. Races a second attempt if the first stalls.
     async fn open_hedged(&self, lane: usize, runtime: &Handle) -> Result<Connection, StoreError> {
         let deadline = Deadline::start(self.options().connect_timeout());
-        let mut first = pin!(self.open(lane, runtime));
+        let mut first = self.open(lane, runtime).boxed();
         let stall_at = Instant::now() + deadline.timeout().min(self.options().response_timeout()) / 3;
-        if let Some(result) = await_until(stall_at, first.as_mut()).await {
+        if let Some(result) = await_until(stall_at, pin!(&mut first)).await {
             return result;
         }
         let race = async {
-            match select(first, pin!(self.open(lane, runtime))).await {
+            match select(first, self.open(lane, runtime).boxed()).await {
                 Either::Left((Err(_), other)) | Either::Right((Err(_), other)) => other.await,
                 Either::Left((result, _)) | Either::Right((result, _)) => result,
             }

@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use futures_util::FutureExt as _;
 use futures_util::TryFutureExt as _;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisResult, Value};
@@ -145,7 +146,7 @@ impl Pipeliner {
             }
         };
         // Unconstrained, because tokio's budget could otherwise defer the write of a batch and reorder it.
-        [runtime.spawn(unconstrained(writer)).abort_handle(), runtime.spawn(decoy).abort_handle()]
+        [runtime.spawn(unconstrained(writer)).abort_handle(), runtime.spawn(decoy.boxed()).abort_handle()]
     }
 
     /// Submits a caller's command when first polled, and waits for the reply.

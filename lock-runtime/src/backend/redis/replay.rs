@@ -10,6 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
@@ -177,7 +178,7 @@ impl Client {
             let left = |until: Instant| until.saturating_duration_since(Instant::now());
             let request = Request::release(&release.claim, release.kept_until.map_or(Duration::ZERO, left));
             // Boxed, because thousands of replays may be waiting while few are executing.
-            let reply = Box::pin(self.execute(request, &InDoubt::default(), &[], self.deadline())).await;
+            let reply = self.execute(request, &InDoubt::default(), &[], self.deadline()).boxed().await;
             drop(permit);
             match reply {
                 Ok(_) => return,

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::Value;
 
@@ -45,7 +46,7 @@ impl RedisBackend {
             let reply = Client { router, ..self.client }.query(&redis::cmd("INFO"), deadline).await.ok()?;
             Some(dangers(&reply.value, &reply.connection.address()?.to_string(), deployment))
         });
-        Ok(join_all(checks).await.into_iter().flatten().flatten().collect())
+        Ok(join_all(checks.map(FutureExt::boxed)).await.into_iter().flatten().flatten().collect())
     }
 
     /// Returns the identity of a single server, or `None` if `INFO` is not permitted or has no usable `run_id`.

@@ -4,7 +4,6 @@ use futures_util::FutureExt as _;
 use tokio::time::{advance, sleep};
 
 use super::*;
-use crate::backend::BoxFuture;
 use crate::backend::tests::{RESPONSE_TIMEOUT, spec};
 use crate::lock::Pending;
 use crate::lock::tests::{KEY, MS, ROUND_TRIP, Reply, Scripted, TTL, WITH_QUEUE, WITHOUT_QUEUE};

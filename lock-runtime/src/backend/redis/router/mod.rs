@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join;
 use redis::RedisError;
 use tokio::runtime::Handle;
@@ -24,7 +25,7 @@ use super::replay::ReleaseLog;
 use super::replicas::Lane;
 use super::timeout::{Deadline, await_until};
 use super::wait_queue::WaitQueue;
-use crate::backend::Claim;
+use crate::backend::{Claim, StoreFuture};
 use crate::types::error::{StoreError, needs_runtime};
 use crate::types::topology::{ServerRole, Topology, TopologyKind};
 
@@ -104,12 +105,24 @@ impl Router {
         {
             return Ok(connection);
         }
-        // Boxed, so that the state of connecting does not enlarge every request's future.
-        match self {
-            Self::Single(node) => Box::pin(node.connection(route.lane, deadline, &runtime, stalled)).await,
-            Self::Cluster(cluster) => Box::pin(cluster.connection(route, deadline, runtime, stalled)).await,
-            Self::External(connection) => Ok(connection.clone()),
-        }
+        self.connect(route, deadline, runtime, stalled).await
+    }
+
+    /// Boxed, so that the state and the code of connecting are not part of every request.
+    fn connect<'a>(
+        &'a self,
+        route: &'a Route,
+        deadline: Deadline,
+        runtime: Handle,
+        stalled: Option<&'a Connection>,
+    ) -> StoreFuture<'a, Connection> {
+        Box::pin(async move {
+            match self {
+                Self::Single(node) => node.connection(route.lane, deadline, &runtime, stalled).await,
+                Self::Cluster(cluster) => cluster.connection(route, deadline, runtime, stalled).await,
+                Self::External(connection) => Ok(connection.clone()),
+            }
+        })
     }
 
     /// Decides whether to retry after an error reply, and updates the route.
@@ -141,24 +154,26 @@ impl Router {
     }
 
     /// Connects to every server. Returns a router for each reachable one that accepts commands without keys.
-    pub(crate) async fn connect_all(&self, deadline: Deadline) -> Result<Vec<Self>, StoreError> {
-        if let Some(cluster) = self.cluster() {
-            let refresh = pin!(cluster.read(&needs_runtime()?));
-            await_until(deadline.at(), refresh).await.unwrap_or_else(|| Err(deadline.error()))?;
-            // Concurrently, so that an unresponsive node does not use up the time of the other lane.
-            let nodes = |lane| cluster.reachable_nodes(lane, deadline);
-            let (replicated, plain) = join(nodes(Lane::Replicated), nodes(Lane::Plain)).await;
-            return Ok(replicated.and(plain)?.into_iter().map(Self::Single).collect());
-        }
-        // The replicated lane's handshake checks that the server supports `WAIT`.
-        for lane in [Lane::Replicated, Lane::Plain] {
-            self.connection(&Route::to(Slot(0), lane), deadline, None).await?;
-        }
-        // A restricted proxy would disconnect on `INFO` or `SCAN`.
-        Ok(if self.options().is_some_and(ConnectConfig::is_restricted) {
-            Vec::new()
-        } else {
-            vec![self.clone()]
+    pub(crate) fn connect_all(&self, deadline: Deadline) -> StoreFuture<'_, Vec<Self>> {
+        Box::pin(async move {
+            if let Some(cluster) = self.cluster() {
+                let refresh = pin!(cluster.read(&needs_runtime()?));
+                await_until(deadline.at(), refresh).await.unwrap_or_else(|| Err(deadline.error()))?;
+                // Concurrently, so that an unresponsive node does not use up the time of the other lane.
+                let nodes = |lane| cluster.reachable_nodes(lane, deadline).boxed();
+                let (replicated, plain) = join(nodes(Lane::Replicated), nodes(Lane::Plain)).await;
+                return Ok(replicated.and(plain)?.into_iter().map(Self::Single).collect());
+            }
+            // The replicated lane's handshake checks that the server supports `WAIT`.
+            for lane in [Lane::Replicated, Lane::Plain] {
+                self.connection(&Route::to(Slot(0), lane), deadline, None).await?;
+            }
+            // A restricted proxy would disconnect on `INFO` or `SCAN`.
+            Ok(if self.options().is_some_and(ConnectConfig::is_restricted) {
+                Vec::new()
+            } else {
+                vec![self.clone()]
+            })
         })
     }
 
@@ -167,7 +182,7 @@ impl Router {
         if let Self::Single(node) = self
             && let Some(sentinels) = node.sentinels()
         {
-            sentinels.follow(node).await;
+            sentinels.follow(node).boxed().await;
         }
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, join, join_all, select};
 use futures_util::stream::FuturesUnordered;
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::epochs::Views;
 use super::slots::Slot;
 use crate::backend::redis::address::NOT_TLS_HINT;
-use crate::backend::redis::config::{ConnectConfig, tls_hint};
+use crate::backend::redis::config::{ConnectConfig, dial, tls_hint};
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::dns::Resolver;
 use crate::backend::redis::handshake::Handshake;
@@ -154,7 +155,7 @@ impl Sentinels {
         let (mut is_known, mut cause) = (self.is_followed(), None);
         'search: loop {
             if !is_known {
-                let failure = self.query_all(give_up).await.err();
+                let failure = self.query_all(give_up).boxed().await.err();
                 // An earlier error says more than the final timeout.
                 if cause.is_none() || Instant::now() < give_up {
                     cause = failure;
@@ -163,7 +164,7 @@ impl Sentinels {
             let candidates = views.borrow_and_update().candidates();
             for candidate in candidates {
                 // Abandons the attempt if the primary changes, because the old one may be unresponsive.
-                match select(pin!(handshake.open(&candidate, runtime)), pin!(views.changed())).await {
+                match select(handshake.open(&candidate, runtime).boxed(), pin!(views.changed())).await {
                     Either::Left((Ok(connection), _)) if self.confirm(&connection).is_some() => {
                         return Ok(connection);
                     }
@@ -209,7 +210,7 @@ impl Sentinels {
     /// Queries all Sentinels until `until` at the latest. Fails if none of them names a primary.
     pub(crate) async fn query_all(&self, until: Instant) -> Result<(), StoreError> {
         let mut queries: FuturesUnordered<_> =
-            (0..self.sentinels.len()).map(|index| self.query(index)).collect();
+            (0..self.sentinels.len()).map(|index| self.query(index).boxed()).collect();
         let (began, mut until, mut is_known, mut failure) = (Instant::now(), until, false, None);
         while let Ok(Some(reply)) = timeout_at(until, queries.next()).await {
             match reply {
@@ -251,7 +252,7 @@ impl Sentinels {
                 .set_connection_timeout(None)
                 .set_response_timeout(None)
                 .set_dns_resolver(self.resolver.clone());
-            let connection = client.get_multiplexed_async_connection_with_config(&config).await;
+            let connection = dial(client, config).await;
             let mut connection = connection.map_err(broken)?;
             let mut pipeline = redis::pipe();
             // The epoch is read first, because an address that is newer than its epoch is harmless.
@@ -294,7 +295,7 @@ impl Sentinels {
         let each = (0..self.sentinels.len()).map(|index| async move {
             loop {
                 let began = Instant::now();
-                self.listen_to(index).await;
+                self.listen_to(index).boxed().await;
                 // Resubscribes immediately if the subscription lasted longer than the interval.
                 sleep_until(began + POLL_INTERVAL).await;
             }
@@ -317,7 +318,7 @@ impl Sentinels {
         let _subscribed = Subscribed::begin(&self.sentinels[index].is_subscribed);
         loop {
             // Catches up on failovers from before the subscription.
-            self.query(index).await.ok();
+            self.query(index).boxed().await.ok();
             match timeout(PROBE_INTERVAL, events.next()).await {
                 Ok(Some(event)) => {
                     let payload: String = event.get_payload().unwrap_or_default();

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use redis::RedisError;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -124,7 +125,7 @@ impl RedisBackend {
     ) -> Result<Reply, Failure> {
         let reply = if self.needs_queue(claim, may_be_queued) {
             // Boxed, so that it does not enlarge the future of an uncontended release.
-            Box::pin(self.release_through_queue(claim, keep, may_be_queued, sent)).await
+            self.release_through_queue(claim, keep, may_be_queued, sent).boxed().await
         } else {
             self.execute(Request::release(claim, keep), sent).await
         };
@@ -216,7 +217,7 @@ impl RedisBackend {
         let request = Request::hand_over(claim, next, supports_queue);
         let Some(reply) = unless_refused(self.execute(request, in_doubt).await) else {
             // Boxed, so that it does not enlarge the future of every hand-off.
-            return Box::pin(self.release_only(claim, in_doubt)).await;
+            return self.release_only(claim, in_doubt).boxed().await;
         };
         let released = self.released(claim, reply, in_doubt).await?;
         let next = matches!(released, Released::Done).then_some(AcquireReply::Granted { fence: None });
@@ -259,7 +260,7 @@ impl RedisBackend {
         let since = contention.map_or(0, |lock| lock.since);
         let op = QueueOp { queue, runtime, claim: next, releases, waiter, may_be_queued, since };
         // Boxed, so that it does not enlarge the future of a local hand-off.
-        Box::pin(self.hand_off_through_queue(claim, op, in_doubt)).await
+        self.hand_off_through_queue(claim, op, in_doubt).boxed().await
     }
 
     async fn hand_off_through_queue(

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use redis::aio::{MultiplexedConnection, SendError};
 use redis::{AsyncConnectionConfig, ConnectionAddr, ProtocolVersion, PushInfo, PushKind};
 use tokio::runtime::Handle;
@@ -24,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::backend::redis::config::ConnectConfig;
+use crate::backend::redis::config::{ConnectConfig, dial};
 use crate::backend::redis::router::slots::same_slot;
 use crate::backend::redis::tracking::Tracking;
 
@@ -68,7 +69,7 @@ impl ShardListener {
                 }
             }
         };
-        runtime.spawn(task).abort_handle()
+        runtime.spawn(task.boxed()).abort_handle()
     }
 
     async fn subscribe(&self, open: Option<Subscriptions>, key: Arc<str>) -> Option<Subscriptions> {
@@ -98,7 +99,7 @@ impl ShardListener {
             Ok::<(), SendError>(())
         });
         let (client, _) = self.options.client(&self.address, Some(ProtocolVersion::RESP3)).await.ok()?;
-        let mut connection = client.get_multiplexed_async_connection_with_config(&config).await.ok()?;
+        let mut connection = dial(client, config).await.ok()?;
         // The address may lead to a replica by now. A subscriber there is not counted, and would receive reservations
         // that the script then withdraws.
         let node: String = redis::cmd("CLUSTER").arg("MYID").query_async(&mut connection).await.ok()?;

@@ -19,6 +19,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, join_all, pending, select};
 use redis::{ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 use tokio::runtime::Handle;
@@ -186,7 +187,7 @@ impl Cluster {
     ) -> Result<Vec<Arc<Node>>, StoreError> {
         let runtime = needs_runtime()?;
         let nodes: Vec<_> = self.map().nodes().cloned().collect();
-        let connections = nodes.iter().map(|node| node.connection(lane, deadline, &runtime, None));
+        let connections = nodes.iter().map(|node| node.connection(lane, deadline, &runtime, None).boxed());
         let connections = join_all(connections).await;
         let is_unreachable = |connection: &Result<Connection, StoreError>| matches!(connection, Err(error) if error.kind() != StoreErrorKind::Refused);
         if let (Some(node), Some(Err(error))) = (nodes.first(), connections.first())
@@ -203,9 +204,9 @@ impl Cluster {
                 .at("none of the nodes that the cluster announces is reachable")
                 .with_hint(Some(hint)));
         }
-        let connect_with_backoff =
+        let reachable =
             connections.into_iter().zip(nodes).filter(|(connection, _)| !is_unreachable(connection));
-        connect_with_backoff.map(|(connection, node)| connection.map(|_| node)).collect()
+        reachable.map(|(connection, node)| connection.map(|_| node)).collect()
     }
 
     pub(crate) fn on_error(
@@ -356,7 +357,7 @@ async fn connect_with_backoff(
 ) -> Result<Connection, StoreError> {
     let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     loop {
-        match node.connection(lane, deadline, runtime, stalled).await {
+        match node.connection(lane, deadline, runtime, stalled).boxed().await {
             Err(error) if error.kind() == StoreErrorKind::Timeout => *failure = Some(error.at(node.name())),
             Err(error)
                 if matches!(error.kind(), StoreErrorKind::Connection | StoreErrorKind::Configuration) =>

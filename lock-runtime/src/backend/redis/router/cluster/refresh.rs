@@ -88,7 +88,7 @@ pub(crate) async fn query_any(
     let mut nodes = nodes.into_iter();
     let (mut queries, mut failure) = (FuturesUnordered::new(), None);
     loop {
-        queries.extend(nodes.next().map(|node| query_node(node, deadline)));
+        queries.extend(nodes.next().map(|node| query_node(node, deadline).boxed()));
         match timeout(STAGGER, queries.next()).await {
             Ok(Some(Ok(reply))) => return Ok(reply),
             Ok(Some(Err(error))) => failure = failure.or(Some(error)),
