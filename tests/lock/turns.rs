@@ -1,4 +1,4 @@
-//! Processes that take turns. Each manager is one to the others.
+//! The wait queue in Redis. Each manager stands for one process.
 
 mod cluster;
 mod expiry;
@@ -130,7 +130,7 @@ async fn a_hand_off_costs_one_release_and_one_claim() {
 
 /// Promise 10: processes are served in order, and each has at most five holds in a row while others wait.
 #[tokio::test]
-async fn take_turns() {
+async fn processes_are_served_in_order_for_a_bounded_turn() {
     let three = Processes::<3>::start().await;
     let held = three.held().await;
     let mut callers = tokio::task::JoinSet::new();
@@ -487,7 +487,7 @@ async fn a_long_value_is_not_published() {
 
 /// Promise 10: a lock that other clients want is left free more often. That costs other locks nothing.
 #[tokio::test]
-async fn an_outsider_slows_down_no_other_lock() {
+async fn a_polling_client_does_not_slow_down_other_locks() {
     let two = Processes::<2>::patient().await;
     two.server.set_px("lock:shared", "an outsider", 600_000).await;
     let monitor = Monitor::attach(&two.server);

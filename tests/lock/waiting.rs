@@ -52,7 +52,7 @@ async fn held_elsewhere_for(builder: LockManagerBuilder, px: u64) -> (RedisServe
 
 /// Waits until the head has asked with the script that makes the server tell of changes.
 async fn has_asked(proxy: &Proxy) {
-    // A release has fewer words, or names no token that asks.
+    // A release has fewer arguments, or an empty requesting token.
     let asks = |words: &[Vec<u8>]| words.len() > 7 && words.get(10).is_none_or(|token| !token.is_empty());
     proxy.wait_for_where(|command| command.is_script_on("lock:order:1") && asks(&command.args)).await;
 }

@@ -74,8 +74,8 @@ impl LockRequest {
     /// Requests a read lock, which can be held together with any number of `shared` and [`permits`](Self::permits)
     /// holders.
     ///
-    /// Within this manager, readers that arrive after a waiting writer queue behind it. Readers in other processes do
-    /// not, so they can starve the writer.
+    /// Readers that arrive after a waiting writer queue behind it. On a quorum or a user-supplied connection, that
+    /// applies only within this manager, so readers in other processes can starve the writer.
     pub fn shared(mut self) -> Self {
         self.options.set_mode(Mode::Shared);
         self

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! [`client`] retries, redirects, hedges and times out. [`router`] knows the topology, [`node`] owns the connections to one
-//! server, and [`error`] says what an error reply means. [`wait_queue`] and [`tracking`] are used only under contention.
+//! server, and [`error`] says what an error reply means. [`wait_queue`] and [`tracking`] order and wake waiters.
 
 pub(crate) mod address;
 mod client;

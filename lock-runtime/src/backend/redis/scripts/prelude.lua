@@ -1,11 +1,11 @@
 -- Helpers that are prepended to every script except release.lua, hand_over.lua and look.lua.
 --
 -- Rules for all scripts:
--- * A script never touches a key after deleting or emptying it. While a Cluster slot migrates, that command fails and the
---   rest of the script does not run.
+-- * After deleting or emptying a key, a script first touches it with pcall. While a Cluster slot migrates, that command fails,
+--   and the rest of the script would not run.
 -- * When a script renews, retains or releases a held lock, its first write is PEXPIRE, PEXPIREAT, DEL or ZREM. A server that
---   is out of memory rejects SET and ZADD, but only as the first write of a script. The exception is a hand-off, which
---   grants a new lock: if it is rejected, the client sends the plain release instead.
+--   is out of memory rejects SET and ZADD, but only as the first write of a script. The exception is hand_over.lua,
+--   which grants a new lock: if it is rejected, the client sends the plain release instead.
 -- * A script that may leave one of its keys absent calls `probe` after its last read.
 
 -- Formats milliseconds as a command argument. Redis 7.2.0 to 7.2.4 would pass a round Lua number in exponent notation.
