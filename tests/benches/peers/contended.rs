@@ -88,6 +88,7 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
         "runtime",
         "p50 wait, ms",
         "p99 wait, ms",
+        "p99 / best other crate",
         "wall time, s",
         "wall time / minimum",
         "commands per acquisition",
@@ -95,12 +96,15 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     ]);
     for flavour in Flavour::ALL {
         let measured = flavour.run(measure(bench.by(flavour)));
+        // The baseline and lock-runtime come first. A quick run has no other crates.
+        let best = measured.entrants[2..].iter().map(|entrant| p99(entrant).median()).reduce(f64::min);
         for (entrant, commands) in measured.entrants.iter().zip(&measured.commands) {
             let row = [
                 entrant.name.to_owned(),
                 flavour.name().to_owned(),
                 entrant.sample(|turn| turn.course.waits.median()).spread(1),
                 p99(entrant).spread(1),
+                best.map(|best| format!("{:.3}", p99(entrant).median() / best)).unwrap_or_default(),
                 entrant.sample(|turn| turn.course.wall).spread(2),
                 over_the_least(entrant).spread(2),
                 format!("{commands:.2}"),

@@ -163,7 +163,7 @@ pub(crate) fn run(bench: &Bench, _: &mut Report) {
         for (entrant, handoffs) in entrants.iter().zip(&all) {
             let time = |share| format!("{:.2}", handoffs.times.quantile(share));
             let trips = |share| {
-                format!("{:.1} ({:.1})", handoffs.round_trips(share), handoffs.busy_round_trips(share))
+                format!("{:.2} ({:.2})", handoffs.round_trips(share), handoffs.busy_round_trips(share))
             };
             table.row([
                 entrant.name.to_owned(),

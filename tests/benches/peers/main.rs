@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p benches --bench peers` starts a `redis-server`, alternates between the contenders in one run, and prints
 //! Markdown tables. Ratios carry over to other machines better than absolute numbers. Timings are only reported, but a
-//! wrong command count or a failed call makes the program fail.
+//! wrong command count, an unfair share or a failed call makes the program fail.
 //!
 //! `-- SECTION...` runs only these sections, and `-- --topologies` measures Sentinel, Cluster and quorums instead.
 //! `--quick` shortens a run to a minute or two.
@@ -34,12 +34,15 @@ mod handoff;
 mod hot;
 mod many;
 mod memory;
+mod modes;
 mod overwritten;
 mod processes;
 mod procfs;
 mod renewals;
 mod report;
 mod runtimes;
+mod server_cpu;
+mod starvation;
 mod survivors;
 mod topologies;
 mod turns;
@@ -98,11 +101,15 @@ impl Bench {
 
 type Section = fn(&Bench, &mut Report);
 
-const SECTIONS: [(&str, Section); 12] = [
+const SECTIONS: [(&str, Section); 16] = [
     ("uncontended", uncontended::run),
     ("contended", contended::run),
     ("processes", processes::run),
     ("hot", hot::run),
+    ("modes", modes::run),
+    ("writer", starvation::writer::run),
+    ("several", starvation::several::run),
+    ("remote", starvation::remote::run),
     ("many", many::run),
     ("overwritten", overwritten::run),
     ("survivors", survivors::run),

@@ -1,0 +1,52 @@
+//! A distant caller among processes that are close to the server, and would win every race against it.
+
+use std::time::Duration;
+
+use tests::measure::Table;
+use tests::proxy::{Flow, Proxy};
+use tests::server::RedisServer;
+
+use super::{Loops, Outcome, calls, process};
+use crate::Bench;
+use crate::modes::kind::Kind;
+use crate::report::Report;
+use crate::runtimes::Flavour;
+
+const FLAVOUR: Flavour = Flavour::TwoWorkers;
+/// The distant caller's network delay in each direction.
+const DISTANCE: Duration = Duration::from_millis(8);
+const WAIT: Duration = Duration::from_secs(2);
+const BODY: Duration = Duration::from_millis(5);
+const LOOPS: usize = 3;
+/// The loops continue while the caller connects, subscribes and joins the queue. This is about 20 of its round trips.
+const MAX_OVERTAKEN: usize = 20;
+
+async fn measure(kind: Kind, count: u32) -> Outcome {
+    // A separate server, because a fencing counter outlives its lock and other sections expect an empty database.
+    let server = RedisServer::start().await;
+    let link = Proxy::start(server.port());
+    link.requests(Flow::Delay(DISTANCE));
+    link.replies(Flow::Delay(DISTANCE));
+    let mut loops = Loops::default();
+    for index in 0..LOOPS {
+        let locks = process(&server.url()).await;
+        loops.spawn(BODY, move || kind.request(&locks, index));
+    }
+    let caller = process(&link.url()).await;
+    loops.compete(count, BODY, || kind.request(&caller, LOOPS).wait(WAIT)).await
+}
+
+pub(crate) fn run(bench: &Bench, report: &mut Report) {
+    println!("## A distant caller among local loops\n");
+    println!(
+        "{LOOPS} processes (separate managers) hold the lock for {BODY:?} in a loop. The caller has a network delay of \
+         {DISTANCE:?} each way, and `wait = {WAIT:?}`.\n"
+    );
+    let mut table = Table::new(["mode"].into_iter().chain(Outcome::COLUMNS));
+    for kind in [Kind::Plain, Kind::Fenced, Kind::Permits(1)] {
+        let outcome = FLAVOUR.run(measure(kind, calls(bench)));
+        table.row([kind.name()].into_iter().chain(outcome.cells()));
+        outcome.judge(&format!("a distant caller, {}", kind.name()), FLAVOUR, MAX_OVERTAKEN, report);
+    }
+    println!("{}", table.markdown());
+}
