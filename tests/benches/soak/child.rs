@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
+use crate::contests::{Contest, Kind};
 use crate::database::Database;
 use crate::random::Random;
 use crate::tally::Tally;
@@ -24,10 +25,6 @@ use crate::{Scale, hand_off, naive, rivals, workload};
 const VARIABLE: &str = "LOCK_RUNTIME_SOAK";
 /// What a child prints when it has ended well.
 pub(crate) const LAST_WORDS: &str = "all done";
-/// So many keys are wanted by one task of each process, all the time.
-pub(crate) const QUEUES: u64 = 4;
-/// And so many locks with two permits.
-const CROWDS: u64 = 2;
 /// How often it prints what it has counted.
 const PROGRESS: Duration = Duration::from_secs(1);
 
@@ -144,7 +141,6 @@ impl Orders {
         database: Database,
     ) -> impl Iterator<Item = Worker> {
         let history = History::to_file(self.file.as_ref());
-        let crowds = if self.topology.takes_permits_and_fences() { CROWDS } else { 0 };
         (0..self.scale.tasks).map(move |task| {
             let number = 1 + self.number * self.scale.tasks + task;
             Worker {
@@ -154,8 +150,7 @@ impl Orders {
                 tally: Arc::clone(tally),
                 topology: self.topology,
                 keys: self.scale.keys,
-                queues_for: (task < QUEUES).then_some(task),
-                crowds_into: (QUEUES..QUEUES + crowds).contains(&task).then_some(task),
+                contest: Contest::of_task(task, self.topology),
                 database: database.clone(),
                 over: Arc::clone(over),
             }
@@ -191,10 +186,8 @@ pub(crate) struct Worker {
     pub(crate) topology: Topology,
     /// How many there are.
     pub(crate) keys: u64,
-    /// It wants this lock all the time, and so does a task of each other process: they take turns.
-    pub(crate) queues_for: Option<u64>,
-    /// It wants one of the two permits of this lock all the time, and so does a task of each other process.
-    pub(crate) crowds_into: Option<u64>,
+    /// The lock that this task and one task of every other process request continuously.
+    pub(crate) contest: Option<Contest>,
     pub(crate) database: Database,
     over: Arc<AtomicBool>,
 }
@@ -206,7 +199,7 @@ impl Worker {
 
     /// Waits until the next call is made.
     pub(crate) async fn think(&mut self) {
-        if self.queues_for.is_none() {
+        if self.contest.is_none_or(|contest| contest.kind != Kind::Plain) {
             sleep(self.random.millis(0, 10)).await;
         }
     }

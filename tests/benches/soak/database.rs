@@ -20,7 +20,7 @@ impl Database {
     }
 
     /// Writes on behalf of whoever holds this fencing token; whether the store accepted it.
-    pub(crate) async fn write(&mut self, key: u64, fence: u64) -> bool {
+    pub(crate) async fn write(&mut self, key: &str, fence: u64) -> bool {
         let script = "if tonumber(redis.call('GET', KEYS[1]) or '0') > tonumber(ARGV[1]) then
   return 0
 end

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::CHILDREN;
-use crate::child::QUEUES;
+use crate::contests::Contest;
 use crate::random::Random;
 use crate::servers::{ServerFault, Victims};
 use crate::topology::Topology;
@@ -113,7 +113,7 @@ const MOVE_SLOTS: Maker = |_| Fault::Of(ServerFault::MoveSlots(40));
 
 static RESHARDING: [Maker; 3] = [
     MOVE_SLOTS,
-    |random| Fault::Of(ServerFault::MoveQueue(random.below(QUEUES))),
+    |random| Fault::Of(ServerFault::MoveQueue(Contest::new(random.index(Contest::COUNT)))),
     |_| Fault::Of(ServerFault::FailOver),
 ];
 

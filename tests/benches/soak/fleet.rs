@@ -1,5 +1,6 @@
 //! The server, the processes that lock on it, each behind a proxy of its own, and what is done to all of them.
 
+use std::collections::HashSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
 use crate::child::{LAST_WORDS, Lock, Orders};
+use crate::claims::Observer;
 use crate::faults::{Fault, LONGEST_DELAY, Whose};
 use crate::servers::Servers;
 use crate::tally::Counts;
@@ -46,6 +48,8 @@ pub(crate) struct Outcome {
     /// What the children counted. Of one that was killed, what it had printed.
     pub(crate) counts: Counts,
     pub(crate) history: History,
+    /// The tokens that were seen to claim a reservation of a contended lock.
+    pub(crate) claimed: HashSet<String>,
 }
 
 /// A run of this length; that of the control ends with its last fault.
@@ -98,6 +102,7 @@ struct Fleet {
     topology: Topology,
     scale: Scale,
     servers: Servers,
+    observer: Observer,
     database: RedisServer,
     lock: Lock,
     seed: u64,
@@ -135,6 +140,7 @@ impl Fleet {
             topology,
             scale,
             servers,
+            observer: Observer::default(),
             database: RedisServer::start().await,
             lock,
             seed,
@@ -144,6 +150,7 @@ impl Fleet {
             faults: Counts::default(),
             counts: Counts::default(),
         };
+        fleet.observe();
         for place in 0..CHILDREN {
             let child = fleet.start_child(place).await;
             fleet.children.push(child);
@@ -178,9 +185,16 @@ impl Fleet {
         Child::new(process, owner)
     }
 
+    fn observe(&mut self) {
+        if self.lock == Lock::Product && self.topology.has_queue() {
+            self.observer.watch(self.servers.all());
+        }
+    }
+
     /// Sees to it that all children go on, until that time of the run.
     async fn watch_until(&mut self, at: Duration) {
         loop {
+            self.observe();
             self.children.iter_mut().for_each(|child| child.look(self.began));
             let requests =
                 self.proxies.iter().flatten().map(|proxy| proxy.take_commands().len() as u64).sum();
@@ -354,8 +368,8 @@ impl Fleet {
             all_keys_expire(&self.servers).await;
         }
         let history = History::load(history_file(self.lock, self.topology).as_ref());
-        let Self { lock, topology, scale, began, faults, counts, .. } = self;
-        Outcome { lock, topology, scale, took, began, faults, counts, history }
+        let Self { lock, topology, scale, began, faults, counts, observer, .. } = self;
+        Outcome { lock, topology, scale, took, began, faults, counts, history, claimed: observer.finish() }
     }
 }
 

@@ -12,6 +12,9 @@
 //! The full-lease check ignores the deadline that the library reports: no conflicting body may start within the ttl of a
 //! running body, counted from the start of its call and less the drift allowance.
 //!
+//! Each mode has a lock that all processes compete for. The run fails if a mode had no waiters or, except on a quorum, if no
+//! waiter in that mode claimed a reservation from the queue in Redis.
+//!
 //! The faults of a commit depend on the seed alone, which is printed first: `--seed` plays them again, and `--verbose` prints
 //! each. Any broken promise ends the program with an error; so does an empty history, or a control without violations. The
 //! history stays in a file that is named at the end, also of a run that has failed, and `--check FILE` checks it once more.
@@ -28,6 +31,9 @@ use tokio::task::{LocalSet, spawn_local};
 use topology::Topology;
 
 mod child;
+mod claims;
+mod contention;
+mod contests;
 mod database;
 mod faults;
 mod fleet;
@@ -156,7 +162,7 @@ async fn soak(options: Options) -> bool {
         report::print_part(&product.history);
     }
     let mut missing = report::missing(&product);
-    missing.extend((seen == 0).then_some("violation in the negative control"));
+    missing.extend((seen == 0).then(|| "violation in the negative control".to_owned()));
     for what in &missing {
         println!("Inconclusive: the run contained no {what}.");
     }

@@ -63,7 +63,19 @@ async fn keys(servers: &Servers, found: &mut Found) {
     server.call::<()>(&["PERSIST", "lock:k:0"]).await;
     found.by("key without an expiry", "without an expiry", fleet::all_keys_expire(servers)).await;
     server.del("lock:k:0").await;
-    server.call::<()>(&["RPUSH", "queue:lock:k:0", &format!("channel 1000 {token}")]).await;
+
+    // A reservation may outlive its process, but only by a second.
+    let reservation = format!("{token} reserved exclusive 1");
+    server.set_px("lock:k:0", &reservation, 900).await;
+    fleet::has_left_nothing(servers, OWNER, &[]).await;
+    server.set_px("lock:k:0", &reservation, 600_000).await;
+    found.by("long reservation", &token, fleet::has_left_nothing(servers, OWNER, &[])).await;
+    server.del("lock:k:0").await;
+    server.call::<()>(&["ZADD", "lock:k:0", "+inf", &format!("{token} reserved shared 1")]).await;
+    found.by("long reservation for a reader", &token, fleet::has_left_nothing(servers, OWNER, &[])).await;
+    server.del("lock:k:0").await;
+
+    server.call::<()>(&["RPUSH", "queue:lock:k:0", &format!("channel 1000 {reservation}")]).await;
     found.by("entry left in a queue", &token, fleet::has_left_nothing(servers, OWNER, &[])).await;
 }
 
@@ -141,6 +153,6 @@ async fn leases(database: Database, found: &mut Found) {
     assert!(faults.take_away("release"));
     found.by("lease lost at its release", "lost before its local deadline", by_hand.release(guard)).await;
 
-    assert!(body.database.write(0, u64::MAX).await);
+    assert!(body.database.write("lock:k:0", u64::MAX).await);
     found.by("fenced write rejected", "rejected during its lease", locks.scope(ways::fenced(0, body))).await;
 }

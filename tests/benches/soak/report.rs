@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use tests::clock::instant_ns;
-use tests::history::{History, Interval, Violation};
+use tests::history::{History, Violation};
 
 use crate::child::Lock;
+use crate::contention::Contention;
 use crate::faults::HOLDER_STALLED;
 use crate::fleet::Outcome;
 use crate::tally::Counts;
+use crate::topology::Topology;
 use crate::{CHILDREN, Scale};
 
 /// So many violations are described.
@@ -35,14 +37,10 @@ pub(crate) fn print(outcome: &Outcome) -> usize {
         [grants, 0] => line("grants", &grants.to_string()),
         [grants, requests] => line("grants", &format!("{grants}, for {requests} requests")),
     }
-    if *lock == Lock::Product && outcome.topology.takes_turns() {
-        let (turns, hand_offs) = (counts.get("turns"), hand_offs(history));
-        line(
-            "contention",
-            &format!("{turns} grants of contended locks, {hand_offs} to a waiter in another process"),
-        );
-    }
     if *lock == Lock::Product {
+        for (index, mode) in Contention::of(outcome).iter().enumerate() {
+            line(if index == 0 { "contention" } else { "" }, &contention(mode, outcome.topology));
+        }
         line("losses", &losses(counts));
         line("keys", "all have an expiry, no lock left behind");
     }
@@ -65,28 +63,34 @@ pub(crate) fn print(outcome: &Outcome) -> usize {
 }
 
 /// What a run of the product is to try, and has not happened in this one.
-pub(crate) fn missing(Outcome { topology, faults, counts, history, .. }: &Outcome) -> Vec<&'static str> {
+pub(crate) fn missing(outcome: &Outcome) -> Vec<String> {
+    let Outcome { topology, faults, counts, history, .. } = outcome;
     let all = [
         ("section", history.is_empty()),
-        ("hand-off", topology.takes_turns() && hand_offs(history) == 0),
         ("stalled holder", faults.get(HOLDER_STALLED) == 0),
         ("fenced write", topology.takes_permits_and_fences() && counts.get("write accepted") == 0),
     ];
-    all.into_iter().filter_map(|(what, is_missing)| is_missing.then_some(what)).collect()
+    let mut missing: Vec<_> =
+        all.into_iter().filter(|(_, is_missing)| *is_missing).map(|(what, _)| what.to_owned()).collect();
+    for Contention { kind, waited, claimed, .. } in Contention::of(outcome) {
+        if waited == 0 {
+            missing.push(format!("waiter ({})", kind.name()));
+        }
+        if claimed == 0 && topology.has_queue() {
+            missing.push(format!("claim of a reservation ({})", kind.name()));
+        }
+    }
+    missing
 }
 
-/// Counts how often a contended lock passed to another process that was already waiting for it.
-fn hand_offs(history: &History) -> usize {
-    let mut sections = history.intervals();
-    sections.retain(|section| section.key.starts_with("lock:queue:"));
-    sections.sort_by(|a, b| (&a.key, a.start).cmp(&(&b.key, b.start)));
-    // A token begins with the name of its process.
-    let same_process = |a: &Interval, b: &Interval| a.token.split(':').next() == b.token.split(':').next();
-    let is_hand_off = |(first, second): &(&Interval, &Interval)| {
-        let was_waiting = second.call.is_some_and(|call| call.at < first.end);
-        first.key == second.key && was_waiting && !same_process(first, second)
+fn contention(mode: &Contention, topology: Topology) -> String {
+    let Contention { kind, acquired, waited, claimed } = mode;
+    let name = match topology.replicas() {
+        0 => kind.name().to_owned(),
+        replicas => format!("{}, replicas({replicas})", kind.name()),
     };
-    sections.iter().zip(sections.iter().skip(1)).filter(is_hand_off).count()
+    let counts = format!("{name}: {acquired} acquisitions, {waited} waited for another process");
+    if topology.has_queue() { format!("{counts}, at least {claimed} claimed a reservation") } else { counts }
 }
 
 fn calls(counts: &Counts) -> String {

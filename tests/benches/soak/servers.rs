@@ -10,6 +10,7 @@ use tests::sentinels::{SentinelSet, is_primary};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
+use crate::contests::Contest;
 use crate::topology::Topology;
 
 /// A key that is locked most of the time: its primary is the one that goes.
@@ -43,7 +44,7 @@ pub(crate) enum ServerFault {
     /// So many slots move to another node, with their keys.
     MoveSlots(u16),
     /// The same of the slot of this lock, at which processes take turns.
-    MoveQueue(u64),
+    MoveQueue(Contest),
     /// Servers of a quorum are stopped for this long.
     PauseSome(Victims, Duration),
     /// They are killed (kill -9), and come back empty when no lease can be left.
@@ -101,16 +102,20 @@ impl Servers {
         server
     }
 
-    /// All that keep keys and run.
-    pub(crate) async fn keepers(&self) -> Vec<&RedisServer> {
-        let all = match self {
+    /// Returns all primaries and replicas, including those that are down.
+    pub(crate) fn all(&self) -> &[RedisServer] {
+        match self {
             Self::Single(server) => std::slice::from_ref(server),
             Self::Sentinel(set) => set.servers(),
             Self::Cluster(set) => set.nodes(),
             Self::Quorum(set) => set.servers(),
-        };
+        }
+    }
+
+    /// All that keep keys and run.
+    pub(crate) async fn keepers(&self) -> Vec<&RedisServer> {
         let mut keepers = Vec::new();
-        for server in all.iter().filter(|server| server.pid().is_some()) {
+        for server in self.all().iter().filter(|server| server.pid().is_some()) {
             if is_primary(server).await {
                 keepers.push(server);
             }
@@ -207,7 +212,7 @@ return found";
     pub(crate) async fn inflict(&self, fault: ServerFault, needs_replicas: bool) {
         match fault {
             ServerFault::MoveSlots(count) => return self.move_slots(KEY, count).await,
-            ServerFault::MoveQueue(key) => return self.move_slots(&format!("lock:queue:{key}"), 0).await,
+            ServerFault::MoveQueue(contest) => return self.move_slots(&contest.key(), 0).await,
             ServerFault::PauseSome(victims, time) => return pause(&self.some(victims), time).await,
             ServerFault::RestartSome(victims) => return restart(&self.some(victims)).await,
             _ => {}
@@ -289,15 +294,24 @@ async fn pause(servers: &[&RedisServer], time: Duration) {
     servers.iter().copied().for_each(RedisServer::resume);
 }
 
-/// Those of all locks and shares that a server has, but for what is kept on purpose when its body is over.
+/// Returns the values of all locks on a server, except for retained keys and reservations that end within a second.
 async fn tokens(server: &RedisServer) -> Vec<String> {
     let script = "local found, time = {}, redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local function add(value, remaining)
+  if remaining > 1000 or not string.find(value, ' reserved ', 1, true) then
+    found[#found + 1] = value
+  end
+end
 for _, key in ipairs(redis.call('KEYS', 'lock:*')) do
-  local token = redis.pcall('GET', key)
-  local carried = type(token) == 'string' and {token} or redis.pcall('ZRANGEBYSCORE', key, now, '+inf')
-  for _, token in ipairs(carried) do
-    found[#found + 1] = token
+  local value = redis.pcall('GET', key)
+  if type(value) == 'string' then
+    add(value, redis.call('PTTL', key))
+  else
+    local members = redis.pcall('ZRANGEBYSCORE', key, now, '+inf', 'WITHSCORES')
+    for i = 1, #members, 2 do
+      add(members[i], members[i + 1] - now)
+    end
   end
 end
 return found";
@@ -306,7 +320,7 @@ return found";
     tokens
 }
 
-/// Those of all who wait in the queue of a lock. Each process has one entry there: `CHANNEL LEASE TOKEN`.
+/// Those of all who wait in the queue of a lock. Each process has one entry there: `CHANNEL DEADLINE VALUE`.
 async fn waiting(server: &RedisServer) -> Vec<String> {
     let script = "local found = {}
 for _, key in ipairs(redis.call('KEYS', 'queue:*')) do

@@ -11,7 +11,7 @@ pub(crate) enum Topology {
     Single,
     Sentinel,
     Cluster,
-    /// A Cluster that is being rebuilt, and loses nothing. Its grants need no replica, so processes hand locks over.
+    /// A Cluster that is being rebuilt, and loses nothing. Its grants need no replica.
     Resharding,
     Quorum,
 }
@@ -74,9 +74,9 @@ impl Topology {
         !matches!(self, Self::Cluster | Self::Resharding)
     }
 
-    /// Whether processes hand locks to each other: not on a quorum, nor where grants need replicas.
-    pub(crate) fn takes_turns(self) -> bool {
-        matches!(self, Self::Single | Self::Resharding)
+    /// Returns whether waiters use the queue in Redis. On a quorum they poll.
+    pub(crate) fn has_queue(self) -> bool {
+        self != Self::Quorum
     }
 
     pub(crate) fn takes_permits_and_fences(self) -> bool {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockGuard, LockManager, LockRequest, ReleaseOutcome, redis_lock,
+    Lease, LockError, LockErrorKind, LockGuard, LockManager, LockRequest, ReleaseOutcome, redis_lock,
 };
 use tests::history::Mode;
 
@@ -21,25 +21,13 @@ const HOLD: Duration = Duration::from_millis(50);
 pub(crate) const TURN_TTL: Duration = Duration::from_secs(5);
 pub(crate) const TURN_WAIT: Duration = Duration::from_secs(3);
 
-type Call = Pin<Box<dyn Future<Output = Result<(), LockError>> + Send>>;
+pub(crate) type Call = Pin<Box<dyn Future<Output = Result<(), LockError>> + Send>>;
 
 /// A call with its name, and how long it may wait and its body may take.
 pub(crate) fn any_call(worker: &mut Worker, locks: &LockManager) -> (&'static str, Call, Duration) {
-    if let Some(key) = worker.queues_for {
-        let mut body = Body::any(worker);
-        (body.ttl, body.wait) = (body.ttl.max(TURN_TTL), TURN_WAIT);
-        // After a long hold a lock is left free for a moment, and not handed over.
-        if !worker.random.one_in(8) {
-            body.length = Duration::ZERO;
-        }
-        let longest = body.wait + body.length * 2;
-        return ("in_turn", Box::pin(in_turn(key, body)), longest);
-    }
-    if let Some(key) = worker.crowds_into {
-        let mut body = Body::any(worker).of(Mode::Permits(2));
-        body.length = worker.random.millis(20, 60);
-        let longest = body.wait + body.length * 2;
-        return ("in_a_crowd", Box::pin(in_a_crowd(key, body)), longest);
+    if let Some(contest) = worker.contest {
+        let (call, longest) = contest.call(worker);
+        return (contest.kind.name(), call, longest);
     }
     let keys = worker.keys;
     let key = worker.random.below(keys);
@@ -89,13 +77,6 @@ async fn plain(key: u64, body: Body) -> Result<(), LockError> {
     Ok(())
 }
 
-#[redis_lock(key = "queue:<key>", ttl = body.ttl, wait = body.wait, lease = lock)]
-async fn in_turn(key: u64, body: Body) -> Result<(), LockError> {
-    body.tally.add("turns");
-    body.run(lock).await;
-    Ok(())
-}
-
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, on_lost = cancel, lease = lock)]
 async fn cancelled_when_lost(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
@@ -127,11 +108,17 @@ async fn released_in_background(key: u64, body: Body) -> Result<(), LockError> {
 }
 
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, fenced, lease = lock)]
-pub(crate) async fn fenced(key: u64, mut body: Body) -> Result<(), LockError> {
+pub(crate) async fn fenced(key: u64, body: Body) -> Result<(), LockError> {
+    run_fenced(body, lock).await;
+    Ok(())
+}
+
+/// Runs a body that ends with a write under its fencing token.
+pub(crate) async fn run_fenced(mut body: Body, lock: &Lease) {
     let fence = lock.fence().expect("a fenced lease has a fencing token");
     let mut stay = body.enter(lock);
     stay.linger(body.length).await;
-    let accepted = body.database.write(key, fence).await;
+    let accepted = body.database.write(lock.key(), fence).await;
     // Whoever comes later has a greater one, and only comes when this lease is over.
     assert!(
         accepted || Instant::now() >= stay.deadline,
@@ -139,7 +126,6 @@ pub(crate) async fn fenced(key: u64, mut body: Body) -> Result<(), LockError> {
         lock.token()
     );
     body.tally.add(if accepted { "write accepted" } else { "write refused" });
-    Ok(())
 }
 
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, lease = lock)]
@@ -163,11 +149,16 @@ async fn joins(key: u64, ttl: Duration, token: &str) -> Result<(), LockError> {
 
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, hold_at_least = HOLD, lease = lock)]
 async fn held_at_least(key: u64, body: Body) -> Result<(), LockError> {
+    run_retained(body, lock, HOLD).await;
+    Ok(())
+}
+
+/// Runs a body under `hold_at_least = period`, and records the retention in the history.
+pub(crate) async fn run_retained(body: Body, lock: &Lease, period: Duration) {
     let mut stay = body.enter(lock);
     stay.linger(body.length).await;
-    let held_until = stay.asked + HOLD;
+    let held_until = stay.asked + period;
     stay.leave(&body, held_until);
-    Ok(())
 }
 
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, hold_after_ok = HOLD, lease = lock)]
@@ -192,13 +183,6 @@ async fn shared(key: u64, body: Body) -> Result<(), LockError> {
 
 #[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, permits = 2, lease = lock)]
 async fn one_of_two(key: u64, body: Body) -> Result<(), LockError> {
-    body.run(lock).await;
-    Ok(())
-}
-
-/// Its bodies are long enough for more of them to be there at once, if the number did not count.
-#[redis_lock(key = "crowd:<key>", ttl = body.ttl, wait = body.wait, permits = 2, lease = lock)]
-async fn in_a_crowd(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }

@@ -1,0 +1,65 @@
+//! Counts, for each mode, how the contended locks were acquired.
+
+use std::collections::{BTreeMap, HashSet};
+
+use tests::history::{Interval, Mode};
+
+use crate::claims::bare_token;
+use crate::contests::{Contest, Kind};
+use crate::fleet::Outcome;
+
+pub(crate) struct Contention {
+    pub(crate) kind: Kind,
+    pub(crate) acquired: usize,
+    /// Acquisitions during whose call a body of another process ended on the same key.
+    pub(crate) waited: usize,
+    /// Acquisitions that claimed a reservation.
+    pub(crate) claimed: usize,
+}
+
+impl Contention {
+    /// Returns the counts of every mode for which the run had a contended lock.
+    pub(crate) fn of(outcome: &Outcome) -> Vec<Self> {
+        let contests = (0..outcome.scale.tasks).filter_map(|task| Contest::of_task(task, outcome.topology));
+        let used: Vec<Kind> = contests.map(|contest| contest.kind).collect();
+        let sections = outcome.history.intervals();
+        let kinds = Kind::ALL.into_iter().filter(|kind| used.contains(kind));
+        kinds.map(|kind| Self::count(kind, &sections, &outcome.claimed)).collect()
+    }
+
+    fn count(kind: Kind, sections: &[Interval], claimed: &HashSet<String>) -> Self {
+        let mut by_key = BTreeMap::<&str, Vec<&Interval>>::new();
+        let mut by_token = BTreeMap::<&str, Vec<&Interval>>::new();
+        for section in sections {
+            if Contest::of_key(&section.key).is_some_and(|contest| contest.kind == kind) {
+                by_key.entry(&section.key).or_default().push(section);
+                by_token.entry(bare_token(&section.token)).or_default().push(section);
+            }
+        }
+        for sections in by_key.values_mut() {
+            sections.sort_by_key(|section| section.end);
+        }
+        // Writers and single-key callers are plain locks, and prove nothing about the mode that they compete with.
+        by_token.retain(|_, sections| match kind {
+            Kind::Shared => sections[0].mode == Mode::Shared,
+            Kind::Several => sections.len() > 1,
+            _ => true,
+        });
+        let has_waited = |section: &&Interval| has_waited(section, &by_key[&*section.key]);
+        Self {
+            kind,
+            acquired: by_token.len(),
+            waited: by_token.values().filter(|sections| sections.iter().any(has_waited)).count(),
+            claimed: by_token.keys().filter(|token| claimed.contains(**token)).count(),
+        }
+    }
+}
+
+/// Returns whether a section of another process ended during the call of `section`. `others` is sorted by end.
+fn has_waited(section: &Interval, others: &[&Interval]) -> bool {
+    let Some(call) = section.call else { return false };
+    let later = &others[others.partition_point(|other| other.end < call.at)..];
+    // A token begins with the name of its process.
+    let is_foreign = |other: &&Interval| other.token.split(':').next() != section.token.split(':').next();
+    later.iter().take_while(|other| other.end <= section.start).any(is_foreign)
+}

@@ -1,0 +1,162 @@
+//! Locks that one task of every process requests continuously, so that every mode has waiters in several processes.
+
+use std::time::Duration;
+
+use lock_runtime::{LockError, redis_lock};
+use tests::history::Mode;
+
+use crate::child::Worker;
+use crate::topology::Topology;
+use crate::ways::{Call, TURN_TTL, TURN_WAIT, run_fenced, run_retained};
+use crate::workload::Body;
+
+/// About half of the bodies end sooner, so some releases retain the key and others hand it off.
+const RETENTION: Duration = Duration::from_millis(10);
+
+/// The mode of a contended lock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    Plain,
+    Permits,
+    Fenced,
+    /// Readers and writers.
+    Shared,
+    /// Two of three keys, and sometimes only one.
+    Several,
+    HoldAtLeast,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Plain, Self::Permits, Self::Fenced, Self::Shared, Self::Several, Self::HoldAtLeast];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Permits => "permits",
+            Self::Fenced => "fenced",
+            Self::Shared => "shared",
+            Self::Several => "several keys",
+            Self::HoldAtLeast => "hold_at_least",
+        }
+    }
+}
+
+/// The mode that each of the first tasks of a process uses.
+const KINDS: [Kind; 10] = [
+    Kind::Plain,
+    Kind::Plain,
+    Kind::Plain,
+    Kind::Plain,
+    Kind::Permits,
+    Kind::Permits,
+    Kind::Fenced,
+    Kind::Shared,
+    Kind::Several,
+    Kind::HoldAtLeast,
+];
+
+/// A contended lock. Its keys have its number as their hash tag, so they are in one Cluster slot.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Contest {
+    number: usize,
+    pub(crate) kind: Kind,
+}
+
+impl Contest {
+    pub(crate) const COUNT: usize = KINDS.len();
+    /// The start of every contended key.
+    pub(crate) const PREFIX: &str = "lock:contest:{";
+
+    pub(crate) fn new(number: usize) -> Self {
+        Self { number, kind: KINDS[number] }
+    }
+
+    /// Returns the lock that the task with this index competes for, if any.
+    pub(crate) fn of_task(task: u64, topology: Topology) -> Option<Self> {
+        let contest = Self::new(usize::try_from(task).ok().filter(|task| *task < Self::COUNT)?);
+        let is_supported =
+            topology.takes_permits_and_fences() || !matches!(contest.kind, Kind::Permits | Kind::Fenced);
+        is_supported.then_some(contest)
+    }
+
+    /// Returns the lock that a key in Redis belongs to, if any.
+    pub(crate) fn of_key(key: &str) -> Option<Self> {
+        Some(Self::new(key.strip_prefix(Self::PREFIX)?.split_once('}')?.0.parse().ok()?))
+    }
+
+    /// Returns a key in the same Cluster slot as this lock.
+    pub(crate) fn key(self) -> String {
+        format!("{}{}}}", Self::PREFIX, self.number)
+    }
+
+    /// Returns the next call, and how long its wait and its body may take.
+    pub(crate) fn call(self, worker: &mut Worker) -> (Call, Duration) {
+        let (number, body) = (self.number, self.body(worker));
+        let longest = body.wait + body.length * 2;
+        let call: Call = match self.kind {
+            Kind::Plain => Box::pin(exclusive(number, 0, body)),
+            Kind::Permits => Box::pin(one_of_two(number, body.of(Mode::Permits(2)))),
+            Kind::Fenced => Box::pin(fenced(number, body)),
+            Kind::Shared if worker.random.one_in(3) => Box::pin(exclusive(number, 0, body)),
+            Kind::Shared => Box::pin(shared(number, body.of(Mode::Shared))),
+            Kind::Several => match worker.random.below(3) {
+                key if worker.random.one_in(4) => Box::pin(exclusive(number, key, body)),
+                key => Box::pin(several(number, [key, (key + 1) % 3], body)),
+            },
+            Kind::HoldAtLeast => Box::pin(held_at_least(number, body)),
+        };
+        (call, longest)
+    }
+
+    fn body(self, worker: &mut Worker) -> Body {
+        let mut body = Body::any(worker);
+        if self.kind == Kind::Permits {
+            // Long enough for a third holder to overlap if the limit were ignored.
+            body.length = worker.random.millis(20, 60);
+            return body;
+        }
+        (body.ttl, body.wait) = (body.ttl.max(TURN_TTL), TURN_WAIT);
+        // Most bodies are short, because after a long hold a lock is left free for a moment instead of handed off.
+        if !worker.random.one_in(8) {
+            body.length = if self.kind == Kind::Plain { Duration::ZERO } else { worker.random.millis(0, 20) };
+        }
+        body
+    }
+}
+
+#[redis_lock(key = "contest:{<number>}:<key>", ttl = body.ttl, wait = body.wait, lease = lock)]
+async fn exclusive(number: usize, key: u64, body: Body) -> Result<(), LockError> {
+    body.run(lock).await;
+    Ok(())
+}
+
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, permits = 2, lease = lock)]
+async fn one_of_two(number: usize, body: Body) -> Result<(), LockError> {
+    body.run(lock).await;
+    Ok(())
+}
+
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, fenced, lease = lock)]
+async fn fenced(number: usize, body: Body) -> Result<(), LockError> {
+    run_fenced(body, lock).await;
+    Ok(())
+}
+
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, shared, lease = lock)]
+async fn shared(number: usize, body: Body) -> Result<(), LockError> {
+    body.run(lock).await;
+    Ok(())
+}
+
+#[redis_lock(key = "contest:{<number>}:<key>", for key in keys, ttl = body.ttl, wait = body.wait, lease = lock)]
+async fn several(number: usize, keys: [u64; 2], body: Body) -> Result<(), LockError> {
+    body.run(lock).await;
+    Ok(())
+}
+
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, hold_at_least = RETENTION, lease = lock)]
+async fn held_at_least(number: usize, body: Body) -> Result<(), LockError> {
+    run_retained(body, lock, RETENTION).await;
+    Ok(())
+}
