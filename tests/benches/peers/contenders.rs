@@ -184,6 +184,29 @@ impl Contender for InBackground {
     }
 }
 
+/// An annotated function on a manager that releases with the server's compare-and-delete command, if it has one.
+#[derive(Clone)]
+pub(crate) struct Native(Product);
+
+impl Contender for Native {
+    const NAME: &'static str = "lock-runtime, native release";
+
+    async fn connect(at: &Place) -> Outcome<Self> {
+        Ok(Self(Product(LockManager::builder().native_release(true).connect(&at.url).await?)))
+    }
+
+    fn cycle(&mut self, key: &Key) -> impl Future<Output = Outcome<()>> + Send {
+        self.0.cycle(key)
+    }
+
+    fn hold<T: Send, B>(&mut self, key: &Key, body: B) -> impl Future<Output = Outcome<T>> + Send
+    where
+        B: Future<Output = T> + Send,
+    {
+        self.0.hold(key, body)
+    }
+}
+
 /// Sends the two commands directly through a connection of the `redis` crate.
 #[derive(Clone)]
 pub(crate) struct Raw<C> {

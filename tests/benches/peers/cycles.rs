@@ -11,6 +11,7 @@ use tests::server::RedisServer;
 use tokio::task::JoinSet;
 
 use crate::contenders::{Contender, Key, Place};
+use crate::server_cpu;
 use crate::turns::{Entrant, take_turns};
 
 /// Runs per contender and round, of which the median counts. They are short, so most escape a stall of the machine.
@@ -65,15 +66,20 @@ async fn one_after_another<C: Contender>(mut contender: C, keys: Arc<[Key]>, cyc
 #[derive(Clone, Copy)]
 struct Turn {
     per_second: f64,
+    /// The servers' CPU time per cycle, in seconds.
+    cpu: f64,
     failed: usize,
 }
 
 /// Measures until every key is deleted, so that background releases are included.
 async fn turn<C: Contender>(contender: C, load: Load, mut servers: Vec<MultiplexedConnection>) -> Turn {
+    let cpu_before = server_cpu::seconds(&mut servers).await;
     let began = Instant::now();
     let failed = load.run(&contender).await;
     emptied(&mut servers).await;
-    Turn { per_second: load.cycles() as f64 / began.elapsed().as_secs_f64(), failed }
+    let per_second = load.cycles() as f64 / began.elapsed().as_secs_f64();
+    let cpu = (server_cpu::seconds(&mut servers).await - cpu_before) / load.cycles() as f64;
+    Turn { per_second, cpu, failed }
 }
 
 /// Waits until no server has a key. This takes at least one round trip per server.
@@ -91,8 +97,12 @@ pub(crate) struct Cycles {
     pub(crate) name: &'static str,
     /// Cycles per second in each round.
     pub(crate) speed: Sample,
+    /// The servers' CPU time per cycle in each round, in seconds.
+    pub(crate) cpu: Sample,
     /// Commands per cycle.
     pub(crate) commands: f64,
+    /// The number of those commands that run a script.
+    pub(crate) scripts: f64,
     pub(crate) failed: usize,
 }
 
@@ -100,7 +110,8 @@ pub(crate) struct Cycles {
 pub(crate) struct Field {
     load: Load,
     entrants: Vec<Entrant<Turn>>,
-    commands: Vec<f64>,
+    /// The commands and scripts per cycle of each entrant.
+    commands: Vec<(f64, f64)>,
 }
 
 impl Field {
@@ -141,33 +152,42 @@ impl Field {
     /// Measures all contenders.
     pub(crate) async fn measure(mut self, rounds: usize) -> Vec<Cycles> {
         take_turns(&mut self.entrants, rounds * TURNS).await;
-        let speed = |turns: &[Turn]| turns.iter().map(|turn| turn.per_second).collect::<Sample>().median();
-        let cycles = |(entrant, commands): (Entrant<Turn>, f64)| Cycles {
+        let rounds = |entrant: &Entrant<Turn>, number: fn(&Turn) -> f64| {
+            entrant
+                .turns
+                .chunks(TURNS)
+                .map(|turns| turns.iter().map(number).collect::<Sample>().median())
+                .collect()
+        };
+        let cycles = |(entrant, (commands, scripts)): (Entrant<Turn>, (f64, f64))| Cycles {
             name: entrant.name,
-            speed: entrant.turns.chunks(TURNS).map(speed).collect(),
+            speed: rounds(&entrant, |turn| turn.per_second),
+            cpu: rounds(&entrant, |turn| turn.cpu),
             commands,
+            scripts,
             failed: entrant.turns.iter().map(|turn| turn.failed).sum(),
         };
         self.entrants.into_iter().zip(self.commands).map(cycles).collect()
     }
 }
 
-/// Counts commands with MONITOR. It slows the servers down, so this is a separate run.
+/// Counts commands and scripts with MONITOR. It slows the servers down, so this is a separate run.
 async fn commands_per_cycle<C: Contender>(
     contender: &C,
     load: &Load,
     keepers: &[RedisServer],
     servers: &mut [MultiplexedConnection],
-) -> f64 {
+) -> (f64, f64) {
     let load = Load { each: load.each.div_ceil(10), ..load.clone() };
     let monitors: Vec<_> = keepers.iter().map(Monitor::attach).collect();
     let failed = load.run(contender).await;
     assert_eq!(failed, 0, "cycles of {} failed", C::NAME);
     emptied(servers).await;
-    let mut sent = 0;
+    let mut sent = Vec::new();
     for monitor in monitors {
-        let seen = monitor.wire().await;
-        sent += seen.iter().filter(|command| !OTHERS.iter().any(|other| command.is(other))).count();
+        sent.extend(monitor.wire().await);
     }
-    sent as f64 / load.cycles() as f64
+    sent.retain(|command| !OTHERS.iter().any(|other| command.is(other)));
+    let scripts = sent.iter().filter(|command| command.is("EVALSHA") || command.is("EVAL")).count();
+    (sent.len() as f64 / load.cycles() as f64, scripts as f64 / load.cycles() as f64)
 }
