@@ -33,6 +33,8 @@ const LONGEST_STEPS: Duration = Duration::from_millis(500);
 /// both standbys have stalled.
 const OVERDUE: Duration = Duration::from_millis(900);
 const OVERDUE_STEP: Duration = Duration::from_millis(100);
+/// After one of its keys is reserved, a caller waits this long for the others before it retries anyway.
+const OTHER_KEYS_WITHIN: Duration = Duration::from_millis(300);
 /// The average interval between retries after key changes.
 const INTERVAL: Duration = Duration::from_millis(55);
 /// How much unused retry time a waiter can save up.
@@ -46,6 +48,8 @@ pub(crate) struct Rank {
     /// How many processes are ahead.
     pub(crate) before: u32,
     pub(crate) holder_knows: HolderKnows,
+    /// The number of keys for which the caller is queued.
+    pub(crate) queues: u32,
     /// When the key expires.
     pub(crate) expires_at: Option<Instant>,
 }
@@ -98,6 +102,8 @@ struct TicketState {
     /// Set while a reservation is unclaimed: since when the lock has been held without a break, in ms of the server
     /// clock.
     reserved_since: Option<u64>,
+    /// How many keys have been reserved since the last request, and when the first one was.
+    reservations: Option<(u32, Instant)>,
     /// When the backend has told the caller to retry, since its last request.
     retry_at: Option<Instant>,
     /// The earliest time of the next retry after a key change.
@@ -165,13 +171,20 @@ impl Ticket {
 
     /// Wakes the caller to claim the lock, which has been held without a break `since` this server time.
     pub(crate) fn reserve(&self, since: u64) {
-        self.state().reserved_since = Some(since);
+        let mut state = self.state();
+        state.reserved_since = Some(since);
+        state.reservations.get_or_insert((0, Instant::now())).0 += 1;
+        drop(state);
         self.notified.notify_one();
     }
 
     /// Tells a standby to retry after `delay`, and to ignore key changes until then.
     pub(crate) fn retry_in(&self, delay: Duration) {
-        self.state().retry_at = Instant::now().checked_add(delay);
+        let (at, mut state) = (Instant::now().checked_add(delay), self.state());
+        // A later message replaces an earlier one, unless that one may be about another key.
+        let earlier = state.retry_at.filter(|_| state.rank.is_none_or(|rank| rank.queues > 1));
+        state.retry_at = at.into_iter().chain(earlier).min();
+        drop(state);
         self.notified.notify_one();
     }
 
@@ -184,7 +197,9 @@ impl Ticket {
 
     /// Takes the time that was passed to [`reserve`](Self::reserve), for the claim.
     pub(crate) fn take_reservation(&self) -> Option<u64> {
-        self.state().reserved_since.take()
+        let mut state = self.state();
+        state.reservations = None;
+        state.reserved_since.take()
     }
 
     /// Waits until the lock is reserved for the caller, or until another attempt may succeed.
@@ -194,11 +209,14 @@ impl Ticket {
             let until = {
                 let state = self.state();
                 let Some(rank) = state.rank else { return };
-                if state.reserved_since.is_some() || news.is_urgent.load(Ordering::Acquire) {
+                let has_all = state.reservations.is_some_and(|(count, _)| count >= rank.queues);
+                if has_all || news.is_urgent.load(Ordering::Acquire) {
                     return;
                 }
                 let after_change = |at| rank.retry_after_change(at, state.rate_limit.unwrap_or(at));
-                state.retry_at.or(changed_at.map(after_change)).or(rank.retry_at_expiry())
+                let partial = state.reservations.map(|(_, first)| first + OTHER_KEYS_WITHIN);
+                let told = partial.into_iter().chain(state.retry_at).min();
+                told.or(changed_at.map(after_change)).or(rank.retry_at_expiry())
             };
             let (notified, changed) = (pin!(self.notified.notified()), pin!(news.any()));
             let event = match until {
@@ -236,7 +254,7 @@ mod tests {
     }
 
     fn rank() -> Rank {
-        Rank { before: 0, holder_knows: HolderKnows::Yes, expires_at: None }
+        Rank { before: 0, holder_knows: HolderKnows::Yes, queues: 1, expires_at: None }
     }
 
     fn note_rank(ticket: &Ticket, rank: Rank) {

@@ -141,7 +141,12 @@ impl Backend for Scripted {
                 Reply::Watched => Some(Box::pin(pending())),
                 Reply::Queued => {
                     let ticket = sent.ticket_for(claim);
-                    let rank = Rank { before: 0, holder_knows: ticket::HolderKnows::Yes, expires_at: None };
+                    let rank = Rank {
+                        before: 0,
+                        holder_knows: ticket::HolderKnows::Yes,
+                        queues: 1,
+                        expires_at: None,
+                    };
                     ticket.note_rank(rank, ROUND_TRIP);
                     Some(Box::pin(async move { ticket.ready(&ticket::News::default()).await }))
                 }

@@ -268,3 +268,109 @@ async fn callers_of_overlapping_keys_do_not_wait_for_each_other() {
     tokio::join!(work(0, ["a", "b"]), work(1, ["b", "c"]), work(2, ["a", "c"]));
     three.is_clean().await;
 }
+
+#[tokio::test]
+async fn callers_of_several_semaphores_do_not_wait_for_each_other() {
+    let five = Processes::<5>::patient().await;
+    let one = |process: usize, key| five.locks[process].lock(key, TTL).permits(1).acquire();
+    let (first, second) = (one(0, "order:1").await.unwrap(), one(1, "order:2").await.unwrap());
+    let mut callers = tokio::task::JoinSet::new();
+    for process in 2..5 {
+        let waiter = five.join(process, |locks| BOTH_ORDERS(locks).permits(1)).await;
+        callers.spawn(async move { release(waiter.await.unwrap().unwrap()).await });
+    }
+    release(first).await;
+    // The first key passes to the second caller, while the first caller is next for the second key.
+    five.queued(1).await;
+    release(second).await;
+    tokio::time::timeout(PATIENCE / 2, callers.join_all()).await.expect("all callers are served");
+}
+
+#[tokio::test]
+async fn a_caller_of_several_keys_does_not_deadlock_readers_that_need_each_others_keys() {
+    let four = Processes::<4>::patient().await;
+    let read = |process: usize, key| four.locks[process].lock(key, TTL).shared().wait(PATIENCE / 2).acquire();
+    let held = four.held().await;
+    let outer = [read(1, "order:2").await.unwrap(), read(2, "order:3").await.unwrap()];
+    let all = four.join(3, |locks| locks.lock_all(["order:1", "order:2", "order:3"], TTL)).await;
+    release(held).await;
+    let work = async |outer: LockGuard, process, key| {
+        release(read(process, key).await.unwrap()).await;
+        release(outer).await;
+    };
+    let [second, third] = outer;
+    tokio::join!(work(second, 1, "order:3"), work(third, 2, "order:2"));
+    release(all.await.unwrap().unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_caller_of_several_keys_moves_to_the_front_after_losing_a_reservation() {
+    let four = Processes::<4>::patient().await;
+    let (first, second) = (four.held().await, four.locks[0].lock("order:2", TTL).acquire().await.unwrap());
+    let (both, overtakes) = (four.join(1, BOTH_ORDERS).await, four.join(2, WRITER).await);
+    release(first).await;
+    // The reservation of the first key expires, because the second one is held.
+    let first = granted(overtakes).await;
+    let last = four.join(3, WRITER).await;
+    release(second).await;
+    four.queued(2).await;
+    release(first).await;
+    let both = granted(both).await;
+    assert!(!last.is_finished());
+    release(both).await;
+    release(granted(last).await).await;
+}
+
+#[tokio::test]
+async fn a_writer_that_dies_while_a_reader_waits_behind_it_is_skipped() {
+    let three = Processes::<3>::patient().await;
+    let _reading = READER(&three.locks[0]).acquire().await.unwrap();
+    let (_writer, reader) = (three.join(1, WRITER).await, three.join(2, READER).await);
+    // A newcomer retries once by itself.
+    three.proxies[2].take_commands();
+    three.proxies[2].wait_for_where(|command| command.is_script_on(QUEUE)).await;
+    three.hears(2).await;
+    three.proxies[1].refuse_new_connections();
+    three.proxies[1].cut();
+    release(granted(reader).await).await;
+}
+
+#[tokio::test]
+async fn a_reserved_permit_that_no_longer_fits_leaves_one_entry() {
+    let three = Processes::<3>::patient().await;
+    let held = three.held().await;
+    let strict = three.join(1, ONE_AT_A_TIME[2].1).await;
+    let lenient = three.join(2, ONE_OF_TWO).await;
+    release(held).await;
+    let lenient = granted(lenient).await;
+    three.queued(1).await;
+    three.proxies[1].take_commands();
+    lenient.extend(TTL * 2).await.unwrap();
+    three.proxies[1].wait_for_where(|command| command.is_script_on(QUEUE)).await;
+    three.hears(1).await;
+    assert_eq!(three.server.call::<i64>(&["LLEN", QUEUE]).await, 1);
+    release(lenient).await;
+    release(granted(strict).await).await;
+    three.is_clean().await;
+}
+
+/// No other process waits at the time of a claim, so only the claim's reply can say how long the lock has been busy.
+#[tokio::test]
+async fn a_lock_that_alternates_between_two_processes_is_left_free_for_other_clients() {
+    let two = Processes::<2>::patient().await;
+    let (monitor, mut guard) = (Monitor::attach(&two.server), two.held().await);
+    let next = Cell::new(1);
+    let alternate = async {
+        loop {
+            let waiter = two.waiter(next.get()).await;
+            next.set(1 - next.get());
+            two.hears(next.get()).await;
+            release(guard).await;
+            guard = granted(waiter).await;
+        }
+    };
+    tokio::select! {
+        () = alternate => {}
+        _ = monitor.wait_for(|command| command.is("PUBLISH") && command.args[2].starts_with("free ")) => {}
+    }
+}

@@ -305,14 +305,11 @@ impl Backend for RedisBackend {
         if let Some(pending) = pending {
             on_done = pending.detached(claim.clone(), on_done);
         }
-        let command = match self.queued_release(claim, keep, false) {
-            Some(op) => Request::queue_op(&op).command_for(&connection, By::Hash),
-            None => {
-                let release = Request::release(claim, keep);
-                release
-                    .native_command(&connection)
-                    .map_or_else(|| release.command(By::Hash), |native| native.command(claim))
-            }
+        let release = Request::release(claim, keep);
+        let command = match (self.queued_release(claim, keep, false), release.native_command(&connection)) {
+            (Some(op), _) => Request::queue_op(&op).command_for(&connection, By::Hash),
+            (None, Some(native)) => native.command(claim),
+            (None, None) => release.command(By::Hash),
         };
         connection.send_unawaited(command, self.releases.begin(on_done));
     }

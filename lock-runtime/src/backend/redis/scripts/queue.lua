@@ -31,7 +31,8 @@
 -- * If the request was not made: 1 if the lock was released, 0 if it was not held.
 -- * Granted: {0, fencing token or 0, 1 if others wait, held without a break since, server time in ms}.
 -- * Held: {index of the key, ms until a retry makes sense, number of processes ahead or -1 if not queued, 1 if the holder will
---   release through the queue, 2 if it has only just been told to, else 0}, followed by the holder as in the acquire scripts.
+--   release through the queue, 2 if it has only just been told to, else 0, the number of queues that the caller is in}, followed by
+--   the holder as in the acquire scripts.
 local count, limit, suffix = tonumber(ARGV[1]), ARGV[2], ARGV[3]
 local released, retention = ARGV[4], tonumber(ARGV[5])
 local token, ttl, fence_expiry = ARGV[6], ARGV[7], ARGV[8]
@@ -52,8 +53,12 @@ local since = ARGV[14] == '0' and now or math.min(tonumber(ARGV[14]), now)
 -- A lock was reserved for the caller since its last request.
 local has_turn = ARGV[14] ~= '0'
 local is_left_free = false
--- By key: the position of the calling process, and the delay for the standbys if they have changed.
-local positions, delays = {}, {}
+-- By key: the position and the deadline of the caller's entry, and the delay for the standbys if they have changed.
+local positions, deadlines, delays = {}, {}, {}
+
+local function own_entry(i)
+  return process .. runtime .. ' ' .. ms(deadlines[i]) .. ' ' .. reservation
+end
 
 -- Returns true if the lock's holder, or one of its holders, is in `values`.
 local function holds(lock, values)
@@ -64,6 +69,20 @@ local function holds(lock, values)
     end
   end
   return false
+end
+
+-- Returns a reservation of another caller of several keys, if it is in the caller's way. A caller that overtakes can take it,
+-- because the two could otherwise wait for each other.
+local function rival_reservation(lock)
+  local values = {redis.pcall('GET', lock)}
+  if type(values[1]) == 'table' and (tonumber(limit) or 0) > 0 then
+    values = redis.pcall('ZRANGE', lock, 0, -1)
+  end
+  for _, value in ipairs(values) do
+    if type(value) == 'string' and tonumber(string.match(value, ' reserved %a+ (%d+)$') or 1) > 1 then
+      return value
+    end
+  end
 end
 
 -- Returns the position and the entry of the calling process, optionally only with this token.
@@ -118,7 +137,9 @@ local function advance(i, reserves)
       return entry ~= nil
     end
     local is_own = positions[i] == 0
-    if is_own or entry.token ~= released and (entry.deadline or now) >= now and notify(node, queue, entry, '') then
+    -- For a caller of several keys, the deadline only limits how long it holds back readers and permit holders.
+    local is_current = (entry.deadline or now) >= now or entry.has_other_keys and not holder
+    if is_own or entry.token ~= released and is_current and notify(node, queue, entry, '') then
       -- A lock that is deleted while its slot migrates belongs to another node. Its waiters are woken to try there.
       if not (holder and retry_if_moved(lock) or reserves and reserve(lock, entry, not holder)) then
         return true
@@ -140,6 +161,11 @@ end
 local function notify_standbys(i)
   local position = 0
   local entry = entry_at(queues[i], position)
+  -- A permit may expire before the delay has passed.
+  local expiry = entry and entry.limit and tonumber(redis.pcall('ZRANGE', locks[i], 0, 0, 'WITHSCORES')[2])
+  if expiry and expiry > now then
+    delays[i] = math.min(delays[i], expiry - now + 1)
+  end
   while entry do
     local message = is_left_free and position == 0 and 'free '
       or entry.deadline and 'next ' .. ms((is_left_free and free_for or delays[i]) + position * STANDBY_STEP) .. ' '
@@ -192,11 +218,13 @@ if released ~= '' then
 end
 
 -- Step 2: take over the entries of this process, and serve the waiters that are due. A reservation has no entry any more.
-local own_entry = process .. runtime .. ' ' .. ms(now + wait) .. ' ' .. reservation
 for i = 1, may_be_queued and count or 0 do
-  positions[i] = not holds(locks[i], {reservation}) and find_own(i) or nil
-  if positions[i] then
-    redis.call('LSET', queues[i], positions[i], own_entry)
+  if not holds(locks[i], {reservation}) then
+    local position, entry = find_own(i)
+    if entry then
+      positions[i], deadlines[i] = position, entry.deadline or now
+      redis.call('LSET', queues[i], position, own_entry(i))
+    end
   end
 end
 -- A waiting newcomer reserves nothing: the lock may be free on purpose, and the first waiters retry by themselves.
@@ -212,14 +240,15 @@ for at = 18, #ARGV do
   abandoned[#abandoned + 1] = ARGV[at]
   abandoned[#abandoned + 1] = ARGV[at] .. suffix
 end
-local blocked = is_left_free and 1
+local blocked, overtakes = is_left_free and 1, {}
 for i, lock in ipairs(locks) do
-  -- Callers of several keys can take each other's reservations. Otherwise two of them could wait for each other.
-  local holder = count > 1 and has_turn and redis.pcall('GET', lock)
-  if type(holder) == 'string' and tonumber(string.match(holder, ' reserved %a+ (%d+)$') or 1) > 1 then
-    abandoned[#abandoned + 1] = holder
-  elseif not blocked and has_waiters[i] and positions[i] ~= 0 and not holds(lock, {token, unpack(abandoned)}) then
-    blocked = i
+  -- A caller of several keys has lost this one while it waited for another. If it joined at the back again, its turns might
+  -- never coincide.
+  overtakes[i] = count > 1 and has_turn and not positions[i] and not holds(lock, {reservation})
+  if overtakes[i] then
+    abandoned[#abandoned + 1] = rival_reservation(lock)
+  elseif has_waiters[i] and positions[i] ~= 0 and not holds(lock, {token, unpack(abandoned)}) then
+    blocked = blocked or i
   end
 end
 local reply = {}
@@ -236,7 +265,7 @@ elseif reply[1] == 0 then
   local others_wait = 0
   for i = 1, count do
     if positions[i] then
-      redis.call('LREM', queues[i], 1, own_entry)
+      redis.call('LREM', queues[i], 1, own_entry(i))
       positions[i], delays[i] = nil, RESERVATION + 1
     end
     others_wait = has_waiters[i] and advance(i, true) and 1 or others_wait
@@ -246,21 +275,37 @@ elseif reply[1] == 0 then
 end
 
 -- Step 4: join the queue, or leave it.
--- A caller of several keys waits for one of them. Once it has had a turn there, it holds back newcomers on all of them.
-local index = not has_turn and next(positions) or reply[1] or blocked
+-- A caller of several keys joins all queues at once, so that they have the same order. It waits for one key. On the others it
+-- holds back newcomers only briefly, because a holder may need them to finish, and it rejoins only after its next turn.
+local joins_all = has_turn or next(positions) == nil
+local index = reply[1] or blocked
+for i in pairs(has_turn and {} or positions) do
+  index = positions[index] and deadlines[index] >= deadlines[i] and index or i
+end
 local has_left = wait == 0 and may_be_queued and withdraw(token)
 local holder_knows = 1
+-- A reserved permit does not fit any more if holders with a higher limit have entered since.
+if reply[1] and limit ~= '' and holds(locks[reply[1]], {reservation}) then
+  shared_release({locks[reply[1]]}, {reservation, '0'})
+end
 for i, lock in ipairs(locks) do
-  if wait > 0 and not positions[i] and (i == index or has_turn and not holds(lock, {reservation})) then
-    -- A caller that cannot be queued is still notified of changes to the lock.
-    local length = redis.pcall('RPUSH', queues[i], own_entry)
-    positions[i] = type(length) == 'number' and length - 1 or nil
+  deadlines[i] = i == index and now + wait or math.min(positions[i] and deadlines[i] or math.huge, now + RESERVATION)
+  if positions[i] then
+    redis.call('LSET', queues[i], positions[i], own_entry(i))
+  elseif wait > 0 and (i == index or joins_all and not holds(lock, {reservation})) then
+    if overtakes[i] and type(redis.pcall('LPUSH', queues[i], own_entry(i))) == 'number' then
+      positions[i] = 0
+    else
+      -- A caller that cannot be queued is still notified of changes to the lock.
+      local length = redis.pcall('RPUSH', queues[i], own_entry(i))
+      positions[i] = type(length) == 'number' and length - 1 or nil
+    end
   end
   -- Another process may need the queue for longer.
   if positions[i] and redis.call('PTTL', queues[i]) < wait then
     redis.pcall('PEXPIRE', queues[i], ms(wait))
   end
-  if has_left or positions[i] and i ~= index then
+  if has_left or positions[i] == 0 and i ~= index then
     advance(i, true)
   end
   -- Tell an exclusive holder to release through the queue. A token of this crate contains the id of its process.
@@ -277,14 +322,18 @@ end
 -- This read follows all writes, so that the next change of the lock is tracked. It fails if the key has moved to another node.
 local holder, left = redis.pcall('GET', locks[index]), tonumber(redis.pcall('PTTL', locks[index])) or -2
 finish(index)
+local holder_parts, queued = {}, 0
+for _ in pairs(positions) do
+  queued = queued + 1
+end
 if reply[1] == index then
-  return {index, reply[2], positions[index] or -1, holder_knows, unpack(reply, 3)}
+  left, holder_parts = reply[2], {unpack(reply, 3)}
 elseif type(holder) == 'string' then
-  return {index, left, positions[index] or -1, holder_knows, #holder, string.sub(holder, 1, MAX_VALUE)}
+  holder_parts = {#holder, string.sub(holder, 1, MAX_VALUE)}
 elseif left == -2 or is_left_free then
   left = free_for
-elseif not reserves then
-  -- The lock may have room for a first waiter that is stalled.
+elseif not reserves or limit ~= '' and (positions[index] or STANDBYS) < STANDBYS then
+  -- The lock may have room, and the first waiter may stall or die without any change to the key.
   left = math.min(left, RESERVATION)
 end
-return {index, left, positions[index] or -1, holder_knows}
+return {index, left, positions[index] or -1, holder_knows, queued, unpack(holder_parts)}

@@ -13,10 +13,10 @@ local function parse_entry(text)
     return nil
   end
   local channel, number, value = string.match(text, '^(%S+) (%d+) (.*)$')
-  local token, mode = string.match(value or '', '^(.*) reserved (%a+) %d+$')
+  local token, mode, keys = string.match(value or '', '^(.*) reserved (%a+) (%d+)$')
   local entry = {text = text, channel = channel, value = value, token = token or value, length = RESERVATION}
   if token then
-    entry.deadline = tonumber(number)
+    entry.deadline, entry.has_other_keys = tonumber(number), keys ~= '1'
     -- The number of holders that the waiter tolerates, as shared_acquire.lua expects it.
     entry.limit = mode == 'shared' and '0' or mode == 'permit' and string.match(token, '%d+$')
   elseif number then

@@ -162,10 +162,10 @@ impl WaitQueue {
             ("", _) => {}
             ("free", _) => ticket(rest)?.note_free(),
             ("next", Some((delay, token))) => {
-                ticket(token)?.retry_in(Duration::from_millis(delay.parse().ok()?))
+                ticket(token)?.retry_in(Duration::from_millis(delay.parse().ok()?));
             }
             (_, Some((since, token))) if first.parse::<u64>().is_ok() => {
-                ticket(token)?.reserve(since.parse().ok()?)
+                ticket(token)?.reserve(since.parse().ok()?);
             }
             _ => {
                 let noted = Instant::now();

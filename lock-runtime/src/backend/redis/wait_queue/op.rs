@@ -123,7 +123,8 @@ impl QueueOp<'_> {
         let attempt = match (value, value.as_sequence().unwrap_or_default()) {
             (Int(0 | 1), _) => None,
             (_, [Int(0), Int(fence), Int(waiting), Int(since), Int(now)]) => {
-                if *waiting > 0 || self.releases.is_some() {
+                // After a claim, the record also carries `since` to the release.
+                if *waiting > 0 || self.releases.is_some() || self.since != 0 {
                     self.queue.note_grant(
                         self.claim,
                         *waiting > 0,
@@ -134,7 +135,7 @@ impl QueueOp<'_> {
                 }
                 Some(AcquireReply::Granted { fence: Some(unsigned(fence)).filter(|fence| *fence > 0) })
             }
-            (_, [Int(index @ 1..), Int(left), Int(before), Int(informed), holder @ ..]) => {
+            (_, [Int(index @ 1..), Int(left), Int(before), Int(informed), Int(queues), holder @ ..]) => {
                 let (key, expires_in) = (usize::try_from(index - 1).unwrap_or(0), reply::time_left(*left));
                 let holder = reply::parse_named_holder(holder, expires_in);
                 let mut watch = Watch { expires_in, holder, changed: None, is_queued: false };
@@ -149,7 +150,8 @@ impl QueueOp<'_> {
                     _ => HolderKnows::Yes,
                 };
                 let expires_at = expires_in.and_then(|left| Instant::now().checked_add(left));
-                ticket.note_rank(Rank { before, holder_knows, expires_at }, round_trip);
+                let queues = u32::try_from(*queues).unwrap_or(1);
+                ticket.note_rank(Rank { before, holder_knows, queues, expires_at }, round_trip);
                 if let (HolderKnows::No, Some(key)) = (holder_knows, self.claim.keys.get(key)) {
                     self.queue.note_polling_holder(key);
                 }

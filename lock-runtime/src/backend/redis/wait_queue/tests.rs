@@ -128,7 +128,7 @@ async fn rejection_is_reported_once_and_expires() {
 async fn polling_holder_shortens_the_fairness_window() {
     for (informed, fairness_window) in [(1, FAIRNESS_WINDOW), (0, SHORT_FAIRNESS_WINDOW)] {
         let queue = WaitQueue::new().unwrap();
-        answer(&queue, None, &[1, 500, 0, informed], Some("other"));
+        answer(&queue, None, &[1, 500, 0, informed, 1], Some("other"));
         assert_eq!(
             (queue.fairness_window(KEY), queue.fairness_window("lock:b")),
             (fairness_window, FAIRNESS_WINDOW)
@@ -152,7 +152,7 @@ async fn old_polling_holders_are_pruned() {
 async fn first_waiter_retries_first_on_a_lock_left_free() {
     for (before, value, after) in [(0, None, 10), (1, None, 26), (0, Some("other"), 11)] {
         let (ticket, began) =
-            (answer(&WaitQueue::new().unwrap(), None, &[1, 10, before, 1], value), Instant::now());
+            (answer(&WaitQueue::new().unwrap(), None, &[1, 10, before, 1, 1], value), Instant::now());
         ticket.ready(&News::default()).await;
         assert_eq!(began.elapsed(), MS * after, "{before}, {value:?}");
     }
@@ -161,7 +161,7 @@ async fn first_waiter_retries_first_on_a_lock_left_free() {
 #[tokio::test(start_paused = true)]
 async fn waiter_that_just_notified_the_holder_retries_sooner() {
     for (informed, after) in [(2, 1), (1, 10)] {
-        let ticket = answer(&WaitQueue::new().unwrap(), None, &[1, 500, 0, informed], Some("other"));
+        let ticket = answer(&WaitQueue::new().unwrap(), None, &[1, 500, 0, informed, 1], Some("other"));
         let (news, changed) = (News::default(), Instant::now());
         news.notify();
         ticket.ready(&news).await;
@@ -173,7 +173,7 @@ async fn waiter_that_just_notified_the_holder_retries_sooner() {
 async fn standby_retries_when_it_is_told_to() {
     for (message, after) in [("next 901 own reserved exclusive 1", MS * 901), ("free own", FREE_FOR)] {
         let queue = WaitQueue::new().unwrap();
-        let (ticket, began) = (answer(&queue, None, &[1, 30_000, 50, 1], Some("other")), Instant::now());
+        let (ticket, began) = (answer(&queue, None, &[1, 30_000, 50, 1, 1], Some("other")), Instant::now());
         queue.on_message(message);
         ticket.ready(&News::default()).await;
         assert_eq!(began.elapsed(), after);
