@@ -150,7 +150,7 @@ impl WaitQueue {
     /// | Message | Meaning |
     /// |---|---|
     /// | `NUMBER SINCE VALUE` | The lock is reserved for this waiter. `NUMBER` was a timestamp in format 2. |
-    /// | `next DELAY VALUE` | This waiter is a standby, and retries after so many milliseconds. |
+    /// | `next DELAY VALUE` | This waiter is a standby, and retries after `DELAY` milliseconds. |
     /// | `free VALUE` | The lock has been left free briefly, and this waiter is first. |
     /// | `TOKEN` | Another process waits for this holder's lock. |
     /// | empty | A test of whether this process is alive. |
