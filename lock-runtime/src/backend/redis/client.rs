@@ -124,11 +124,11 @@ impl<'a> Call<'a> {
     }
 
     /// Prepares an attempt on a new connection, after one that got no reply.
-    fn resend(&mut self, lane: Lane) {
+    fn resend(&mut self) {
         self.make_idempotent();
         self.is_resent = true;
-        // The text saves a round trip if the server has restarted. For thousands of renewals it would be megabytes.
-        if lane != Lane::Renewal {
+        // The text saves a round trip if the server has restarted.
+        if !self.request().is_some_and(|request| request.is_costly_as_text()) {
             self.by = By::Text;
         }
     }
@@ -231,7 +231,7 @@ impl Client {
                 }
                 Err(Failure::Closed(error)) => {
                     self.on_closed(&call, &connection, &error)?;
-                    call.resend(route.lane);
+                    call.resend();
                 }
                 Err(failure) => return Err(failure),
             }
@@ -297,7 +297,7 @@ impl Client {
         let deadline = call.deadline.extended_to(Instant::now() + call.deadline.timeout() / 3);
         let hedge = Hedge { stalled, is_sent: AtomicBool::new(false) };
         let mut second = Call { deadline, hedge: Some(&hedge), ..call };
-        second.resend(route.lane);
+        second.resend();
         let second = self.run_boxed(second, Route::to(route.slot, route.lane));
         // The hedge may have run first: `SET NX` then fails on its own token, and a release finds nothing.
         let is_usable = |result: &Result<Value, Failure>| match (result, call.request()) {

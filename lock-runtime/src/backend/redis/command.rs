@@ -143,6 +143,12 @@ impl<'a> Request<'a> {
         matches!(self.operation, Operation::QueueOp(..)) && error::is_try_again(error)
     }
 
+    /// Returns `true` if sending the script's text with every retry could overload a server that is already slow. The
+    /// queue script is large, and renewals come in thousands.
+    pub(crate) fn is_costly_as_text(&self) -> bool {
+        matches!(self.operation, Operation::QueueOp(..) | Operation::Renew)
+    }
+
     /// Returns the idempotent form, for use when an earlier attempt may have been executed.
     pub(crate) fn for_resend(self) -> Self {
         match self.operation {

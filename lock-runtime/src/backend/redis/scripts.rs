@@ -20,17 +20,28 @@ pub(crate) enum By {
     Text,
 }
 
-pub(crate) struct Script(LazyLock<redis::Script>, &'static str);
+/// The hash and the text of a script.
+pub(crate) struct Script(LazyLock<(String, String)>);
+
+fn with_hash(text: String) -> (String, String) {
+    (redis::Script::new(&text).get_hash().to_owned(), text)
+}
+
+/// Removes comment lines and indentation. Every new connection loads the scripts, and this halves their size.
+fn minify(source: &str) -> String {
+    let lines =
+        source.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with("--"));
+    lines.collect::<Vec<_>>().join("\n")
+}
 
 /// Includes a file from `scripts/`, by default preceded by `prelude.lua`.
 macro_rules! script {
     ($name:literal) => {
         script!($name after include_str!("scripts/prelude.lua"))
     };
-    ($name:literal after $prelude:expr) => {{
-        const TEXT: &str = concat!($prelude, include_str!(concat!("scripts/", $name, ".lua"))).trim_ascii_end();
-        Script(LazyLock::new(|| redis::Script::new(TEXT)), TEXT)
-    }};
+    ($name:literal after $prelude:expr) => {
+        Script(LazyLock::new(|| with_hash(minify(concat!($prelude, include_str!(concat!("scripts/", $name, ".lua")))))))
+    };
 }
 
 /// The scripts for one kind of key. Each file documents its arguments and result.
@@ -42,7 +53,8 @@ pub(crate) struct Family {
 }
 
 /// Deletes the key if it holds the token. It must stay byte for byte the script that other clients send.
-pub(crate) static RELEASE: Script = script!("release" after "");
+pub(crate) static RELEASE: Script =
+    Script(LazyLock::new(|| with_hash(include_str!("scripts/release.lua").trim_ascii_end().to_owned())));
 
 /// Returns a prefix of a key's value, which another client may have made arbitrarily large.
 pub(crate) static HOLDER: Script = script!("holder");
@@ -122,14 +134,14 @@ impl Script {
     /// Returns the command name and its first argument.
     pub(crate) fn named(&self, by: By) -> (&'static str, &str) {
         match by {
-            By::Hash => ("EVALSHA", self.0.get_hash()),
-            By::Text => ("EVAL", self.1),
+            By::Hash => ("EVALSHA", &self.0.0),
+            By::Text => ("EVAL", &self.0.1),
         }
     }
 
     pub(crate) fn load(&self) -> Cmd {
         let mut cmd = redis::cmd("SCRIPT");
-        cmd.arg("LOAD").arg(self.1);
+        cmd.arg("LOAD").arg(&self.0.1);
         cmd
     }
 }
