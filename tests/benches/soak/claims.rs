@@ -2,11 +2,15 @@
 //!
 //! A claim is a script that writes a token to a key less than a second after a script reserved that key for the token.
 //! Claims are missed between a fault that closes the MONITOR connection and the next [`Observer::watch`].
+//!
+//! MONITOR makes it about twenty times as expensive for a server to load scripts, which can keep it from recovering after a
+//! fault. So only the start of a run is observed.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 use tests::server::RedisServer;
 
@@ -14,12 +18,14 @@ use crate::contests::Contest;
 
 /// The longest reservation, in seconds.
 const RESERVATION: f64 = 1.0;
+const OBSERVED_FOR: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub(crate) struct Observer {
     /// The connection to each server, by port.
     connections: HashMap<u16, Connection>,
     claimed: HashSet<String>,
+    until: Option<Instant>,
 }
 
 impl Observer {
@@ -28,9 +34,10 @@ impl Observer {
         for (_, closed) in self.connections.extract_if(|_, connection| connection.reader.is_finished()) {
             self.claimed.extend(closed.close());
         }
-        for server in servers.iter().filter(|server| server.pid().is_some()) {
+        let until = *self.until.get_or_insert_with(|| Instant::now() + OBSERVED_FOR);
+        for server in servers.iter().filter(|server| server.pid().is_some() && Instant::now() < until) {
             if !self.connections.contains_key(&server.port())
-                && let Ok(connection) = Connection::open(server.port())
+                && let Ok(connection) = Connection::open(server.port(), until)
             {
                 self.connections.insert(server.port(), connection);
             }
@@ -50,12 +57,20 @@ struct Connection {
 }
 
 impl Connection {
-    fn open(port: u16) -> io::Result<Self> {
+    fn open(port: u16, until: Instant) -> io::Result<Self> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
         stream.write_all(b"MONITOR\r\n")?;
         let lines = BufReader::new(stream.try_clone()?).lines().map_while(Result::ok);
         // An error reply, such as from a server that is still loading, ends the thread so that `watch` tries again.
-        let reader = thread::spawn(move || claims(lines.take_while(|line| line.starts_with('+'))));
+        let (lines, socket) = (
+            lines.take_while(move |line| line.starts_with('+') && Instant::now() < until),
+            stream.try_clone()?,
+        );
+        let reader = thread::spawn(move || {
+            let claims = claims(lines);
+            socket.shutdown(Shutdown::Both).ok();
+            claims
+        });
         Ok(Self { stream, reader })
     }
 

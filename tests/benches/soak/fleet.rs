@@ -150,7 +150,6 @@ impl Fleet {
             faults: Counts::default(),
             counts: Counts::default(),
         };
-        fleet.observe();
         for place in 0..CHILDREN {
             let child = fleet.start_child(place).await;
             fleet.children.push(child);
