@@ -24,7 +24,7 @@ type Result<T = (), E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// The last recorded counts: rustc 1.95, x86-64, glibc 2.36, the `metrics` feature enabled and no recorder installed.
 const RECORDED: [(Cycle, u64); 3] =
-    [(Cycle::Attribute, 11_961), (Cycle::Background, 11_308), (Cycle::Guard, 9_715)];
+    [(Cycle::Attribute, 11_482), (Cycle::Background, 10_884), (Cycle::Guard, 9_710)];
 /// Enough cycles to average out the growth of the backend's hash tables.
 const CYCLES: u64 = 10_000;
 /// A run of this many cycles is subtracted, to exclude start-up costs.
