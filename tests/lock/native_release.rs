@@ -26,7 +26,7 @@ async fn take(locks: &LockManager) -> LockGuard {
 
 /// Returns the command that should release a lock on this server.
 async fn best_command(server: &RedisServer) -> &'static str {
-    const EXISTS: &str = "return string.find(redis.pcall(ARGV[1]).err, 'arguments') or 0";
+    const EXISTS: &str = "return string.find(redis.pcall(ARGV[1]).err, 'number of arg') or 0";
     for command in ["DELEX", "DELIFEQ"] {
         if server.call::<i64>(&["EVAL", EXISTS, "0", command]).await > 0 {
             return command;
