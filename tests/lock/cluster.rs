@@ -363,10 +363,7 @@ async fn lease_is_renewed_in_a_migrating_slot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_call_fails_during_a_graceful_failover() {
     let cluster = ClusterSet::start().await;
-    // Use a long response timeout, because Redis pauses its clients during the failover, and the
-    // pause is longer on a busy machine.
-    let builder = || LockManager::builder().response_timeout(PATIENCE / 2);
-    let processes = processes(&cluster, builder).await;
+    let processes = processes(&cluster, LockManager::builder).await;
     let history = History::new();
     let (calls, tasks) = spawn_workers(&processes, &keys_in(0..=5_000), 32, &history);
     calls.wait_for_grants(50).await;

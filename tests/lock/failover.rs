@@ -242,11 +242,10 @@ async fn exclusion_and_call_time_limits_hold_when_the_primary_is_killed() {
     workers.wait_for_grants_after(instant_ns(promoted)).await;
     let (history, call, timer) = workers.stop().await;
     history.assert_clean();
-    // A call can be delayed by up to eight late timers, so the limit includes `timer * 8`. When a
-    // request's timer fires late, the manager extends the timeout by that delay, up to three times.
-    // Each of those timers can fire late too, and so can the timer of the `wait` option.
+    // On a busy machine, the timers of `wait` and of the request fire late, and the manager then
+    // extends the request's timeout by that delay.
     assert!(
-        call <= Duration::from_millis(50) + timer * 8,
+        call <= Duration::from_millis(50) + timer * 4,
         "{call:?} too long, timers {timer:?}"
     );
 }
