@@ -232,8 +232,10 @@ impl Backend for Scripted {
         &'a self,
         _: &'a LockTarget,
         _: Duration,
-        _: &'a InDoubt,
+        late: &'a InDoubt,
     ) -> StoreFuture<'a, Released> {
+        // The scripted reply stands for the late one, if there is one.
+        late.forget_late_release();
         let found = |reply| {
             if reply == Reply::Gone {
                 Released::Expired

@@ -24,6 +24,8 @@ mod log_limiter;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod section;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use contained::guarded;
 use log_limiter::LogLimiter;
@@ -415,24 +417,4 @@ mod metrics {
     pub(super) fn no_thread() {}
 
     pub(super) fn released(_: &LockSpec, _: Duration, _: Option<f64>, _: &'static str) {}
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::error::StoreErrorKind;
-
-    /// Guarantee 4.
-    #[test]
-    fn an_unknown_release_outcome_reports_the_other_holder_or_the_error() {
-        let unclear = Ok(Released::Unclear(Some("another holder".to_owned())));
-        let ReleaseReport { outcome, found, .. } = ReleaseReport::from(&unclear);
-        assert_eq!((outcome, found), ("unknown", Some("another holder")));
-        let timed_out = Err(StoreError::new(StoreErrorKind::Timeout, "no response"));
-        let ReleaseReport { outcome, error, .. } = ReleaseReport::from(&timed_out);
-        assert_eq!(
-            (outcome, error.map(StoreError::kind)),
-            ("unknown", Some(StoreErrorKind::Timeout))
-        );
-    }
 }

@@ -1,6 +1,12 @@
+use futures_util::future::join;
+use tokio::time::sleep;
+
 use super::*;
 use crate::api::manager::LockManager;
-use crate::lock::tests::{Refusing, TTL};
+use crate::backend::memory::MemoryBackend;
+use crate::lock::guard::LockGuard;
+use crate::lock::tests::{MS, Refusing, Scripted, TTL};
+use crate::types::error::LockErrorKind;
 
 /// Guarantee 5.
 #[tokio::test(start_paused = true)]
@@ -33,4 +39,123 @@ async fn only_an_extension_without_a_reply_can_outlive_the_retention() {
     assert!(lease.extend(TTL * 2).await.is_err());
     assert!(lease.may_outlive_retention());
     assert_eq!(lease.expired_by().instant(), sent + TTL * 2);
+}
+
+async fn hold(locks: &LockManager) -> LockGuard {
+    locks.lock("order:1", TTL).acquire().await.unwrap()
+}
+
+/// Deletes the key as another process would, without telling the manager.
+fn delete_key(guard: &LockGuard) {
+    let memory = guard.lease().manager.backend_as::<MemoryBackend>().unwrap();
+    assert!(memory.delete(guard.key()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_reports_its_key_token_and_remaining_time() {
+    let locks = LockManager::in_memory();
+    let guard = hold(&locks).await;
+    assert_eq!(guard.key(), "lock:order:1");
+    assert_eq!(guard.remaining(), Duration::from_millis(29_698));
+    assert!(!guard.is_lost());
+    assert!(format!("{guard:?}").contains("lock:order:1"), "{guard:?}");
+    assert!(locks.remove("order:1", guard.token()).await.unwrap());
+    assert!(guard.is_lost());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_fenced_locks_have_increasing_fencing_tokens() {
+    let locks = LockManager::in_memory();
+    let mut fences = Vec::new();
+    for _ in 0..2 {
+        let guard = locks.lock("order:1", TTL).fenced().acquire().await.unwrap();
+        fences.push(guard.fence().unwrap());
+        guard.release().await;
+    }
+    assert!(fences[0] < fences[1], "{fences:?}");
+    assert_eq!(hold(&locks).await.fence(), None);
+}
+
+/// Guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn deleted_key_is_noticed_immediately_unless_the_lock_is_shared() {
+    for (is_shared, noticed_after) in [(false, MS), (true, SHARED_CHECK_INTERVAL)] {
+        let locks = LockManager::in_memory();
+        let request = locks.lock("order:1", TTL);
+        let request = if is_shared { request.shared() } else { request };
+        let guard = request.acquire().await.unwrap();
+        let began = Instant::now();
+        let delete = async {
+            sleep(MS).await;
+            delete_key(&guard);
+        };
+        join(guard.lost(), delete).await;
+        assert_eq!(began.elapsed(), noticed_after, "shared: {is_shared}");
+        assert!(guard.is_lost());
+    }
+}
+
+/// Guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn loss_is_signalled_at_the_deadline_if_the_server_never_replies() {
+    let lease = Scripted::start(&[]).1.granted(TTL);
+    let began = Instant::now();
+    let valid_for = lease.remaining();
+    lease.expired_within(TTL / 2).await;
+    assert_eq!(began.elapsed(), TTL / 2);
+    lease.lost().await;
+    assert_eq!(began.elapsed(), valid_for);
+}
+
+/// Guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn check_reports_a_loss_only_after_the_key_was_removed() {
+    let locks = LockManager::in_memory();
+    let guard = hold(&locks).await;
+    guard.lease().check().await;
+    assert!(!guard.is_lost());
+    delete_key(&guard);
+    guard.lease().check().await;
+    assert!(guard.is_lost());
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_release_is_not_reported_as_a_loss() {
+    let locks = LockManager::in_memory();
+    let guard = hold(&locks).await;
+    let lease = guard.lease().clone();
+    guard.release().await;
+    lease.check().await;
+    assert!(timeout(TTL / 2, lease.lost()).await.is_err());
+    assert!(!lease.is_lost());
+}
+
+/// Guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn extension_moves_the_deadline_and_fails_once_the_key_is_removed() {
+    let locks = LockManager::in_memory();
+    let guard = hold(&locks).await;
+    guard.extend(TTL * 2).await.unwrap();
+    assert!(guard.remaining() > TTL);
+    delete_key(&guard);
+    let error = guard.extend(TTL).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::Lost);
+    assert!(
+        error
+            .to_string()
+            .contains("an extension found its key absent"),
+        "{error}"
+    );
+}
+
+/// Guarantee 4: the key still exists, but only within the drift allowance.
+#[tokio::test(start_paused = true)]
+async fn extension_fails_if_its_reply_arrives_after_the_deadline() {
+    let locks = LockManager::in_memory();
+    let ttl = Duration::from_millis(100);
+    let guard = locks.lock("order:1", ttl).acquire().await.unwrap();
+    locks.faults().unwrap().slow_down(guard.remaining() + MS);
+    let error = guard.extend(ttl).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::Lost);
+    assert!(error.to_string().contains("local deadline"), "{error}");
 }

@@ -1,10 +1,16 @@
 use tokio::time::Instant;
 
 use super::*;
+use crate::api::manager::LockManager;
+use crate::backend::tests::{Executed, granted_lease};
+use crate::lock::ManagerInner;
 use crate::lock::registry::Activity;
-use crate::lock::tests::{Refusing, Reply, Scripted, TTL};
+use crate::lock::tests::{Refusing, Reply, Scripted, TTL, manager_on};
+use crate::observe::tests::EventLog;
+use crate::types::lease::LeaseState;
 use crate::types::options::LockOptions;
 use crate::types::request::Request;
+use crate::types::util::OneOrMany;
 
 fn release(lease: &LeaseRef) -> Box<Release> {
     let request = Arc::new(Request::new((***lease).clone(), LockOptions::default()));
@@ -96,6 +102,104 @@ async fn a_retention_is_enforced_only_if_a_request_may_lengthen_it() {
             lease.manager.worker.is_running(),
             is_enforced,
             "{is_retained}, {is_resent}, {is_extended}"
+        );
+    }
+}
+
+/// Returns a lease of `key`, and the log of its events.
+fn logged_lease(manager: Arc<ManagerInner>, key: &str) -> (LeaseRef, EventLog) {
+    let template = granted_lease(TTL);
+    let mut spec = (**template).clone();
+    spec.target.keys = OneOrMany::from_buf([key.into()]);
+    let state = LeaseState::new(
+        spec,
+        &LockOptions::default(),
+        template.grant,
+        template.granted,
+    );
+    let lease = LeaseRef {
+        manager,
+        state: Arc::new(state),
+    };
+    (lease, EventLog::start(key))
+}
+
+/// Guarantee 4: a delayed acquire request can recreate the key after another holder has had it.
+#[tokio::test(start_paused = true)]
+async fn deleting_a_key_that_may_have_been_recreated_has_an_unknown_outcome() {
+    // The local deadline is a little before the expiry of the key.
+    let past_deadline = TTL.saturating_sub(Duration::from_millis(1));
+    for (has_duplicate, held, outcome) in [
+        (false, past_deadline, ReleaseOutcome::Released),
+        (true, TTL / 2, ReleaseOutcome::Released),
+        (true, past_deadline, ReleaseOutcome::Unknown),
+    ] {
+        let mut release = release(&Scripted::start(&[]).1.granted(TTL));
+        if has_duplicate {
+            release.in_doubt.sent(Arc::new(Executed)).unwrap();
+        }
+        sleep(held).await;
+        let sent = release.send().await;
+        assert_eq!(release.finish(sent), outcome, "{has_duplicate}, {held:?}");
+    }
+}
+
+/// Guarantee 4: the first release cannot have deleted a key that had already expired.
+#[tokio::test(start_paused = true)]
+async fn retried_release_of_an_expired_key_reports_the_loss() {
+    let (_, manager) = Scripted::start(&[Reply::Timeout, Reply::Gone]);
+    let mut release = release(&manager.granted(TTL));
+    sleep(TTL).await;
+    assert!(release.send().await.is_err());
+    let sent = release.send().await;
+    assert_eq!(release.finish(sent), ReleaseOutcome::NotHeld);
+}
+
+/// Guarantee 4.
+#[tokio::test]
+async fn background_release_logs_a_loss_only_if_no_other_copy_can_have_deleted_the_key() {
+    let late = || BackgroundOutcome::Late(Box::default());
+    let cases = [
+        (BackgroundOutcome::Unsent, &[Reply::Gone][..], "expired"),
+        (BackgroundOutcome::Unanswered, &[Reply::Gone], "unknown"),
+        (BackgroundOutcome::Lost, &[Reply::Granted], "unknown"),
+        (late(), &[Reply::Gone], "expired"),
+        (late(), &[Reply::Timeout, Reply::Gone], "unknown"),
+    ];
+    for (case, (first, replies, logged)) in cases.into_iter().enumerate() {
+        let (_, manager) = Scripted::start(replies);
+        let (lease, log) = logged_lease(manager, &format!("lock:background:{case}"));
+        let pending = Pending::release(&lease.manager.queue, &lease.target.keys);
+        BackgroundRelease(Some((pending, release(&lease)))).on_outcome(first);
+        lease.manager.registry.close();
+        lease.manager.registry.idle().await;
+        assert_eq!(log.outcomes(), [logged], "case {case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_release_is_logged_once() {
+    let manager = manager_on(Arc::<Refusing>::default());
+    let (lease, log) = logged_lease(manager, "lock:rejected");
+    retry(&lease).await;
+    assert_eq!(log.outcomes(), ["release_rejected", "unknown"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_logs_max_hold_only_if_it_was_reached() {
+    let locks = LockManager::in_memory();
+    for (held, is_logged) in [(TTL, false), (TTL * 2, true)] {
+        let key = format!("max-hold:{held:?}");
+        let log = EventLog::start(&format!("lock:{key}"));
+        let request = locks.lock(key, TTL).max_hold(TTL * 2);
+        let guard = request.acquire().await.unwrap();
+        sleep(held).await;
+        guard.release().await;
+        let outcomes = log.outcomes();
+        assert_eq!(
+            outcomes.contains(&"max_hold".to_owned()),
+            is_logged,
+            "{outcomes:?}"
         );
     }
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::backend::tests::granted_lease;
 use crate::types::error::StoreErrorKind;
 use crate::types::limits::MIN_TTL;
+use crate::types::retention::WorkScope;
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -130,4 +131,87 @@ async fn an_unconfirmed_extension_matters_only_beyond_the_retention() {
     assert!(lease.is_retained());
     advance(retention).await;
     assert!(lease.retained_for().is_zero() && !lease.may_outlive_retention());
+}
+
+/// Guarantee 3: a release is retried until this time.
+#[tokio::test(start_paused = true)]
+async fn keys_may_live_until_the_end_of_any_renewal_or_extension() {
+    let lease = granted_lease(TTL);
+    let began = Instant::now();
+    assert!(lease.start_renewal(RenewPolicy::default(), false));
+    advance(TTL / 3).await;
+    assert!(lease.on_extended(lease.now(), TTL));
+    assert_eq!(lease.expired_by().instant(), began + TTL / 3 + TTL);
+    lease.before_extension(TTL * 2);
+    assert_eq!(lease.expired_by().instant(), began + TTL / 3 + TTL * 2);
+}
+
+/// Guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn keys_count_as_gone_only_after_their_expiry_or_after_they_were_found_absent() {
+    let lease = granted_lease(TTL);
+    assert!(!lease.was_gone_at(lease.now()));
+    assert!(lease.was_gone_at(lease.now() + TTL));
+    lease.mark_lost(Loss::Deadline);
+    assert!(!lease.was_gone_at(lease.now()));
+}
+
+/// Guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn extension_does_not_revive_a_lease_whose_loss_was_reported() {
+    let lease = granted_lease(TTL);
+    lease.mark_lost(Loss::Deleted);
+    assert!(!lease.on_extended(lease.now(), TTL));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_usage_is_a_fraction_of_the_ttl() {
+    assert_eq!(granted_lease(TTL).ttl_fraction(TTL / 4), Some(0.25));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_of_consecutive_renewal_errors_is_logged() {
+    let lease = granted_lease(TTL);
+    let error = || Some(StoreError::new(StoreErrorKind::Timeout, "no reply"));
+    assert!(lease.set_renewal_error(error()));
+    assert!(!lease.set_renewal_error(error()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_counts_as_renewed_until_max_hold() {
+    let lease = granted_lease(TTL);
+    assert!(!lease.is_renewed());
+    assert!(lease.start_renewal(RenewPolicy::default(), false));
+    assert!(lease.is_renewed());
+    assert!(!lease.is_past_max_hold());
+    lease.on_max_hold();
+    assert!(!lease.is_renewed());
+    assert!(lease.is_past_max_hold());
+    assert!(
+        !lease.should_report_max_hold(),
+        "the background thread reports it"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_memory_lease_does_not_report_max_hold_early() {
+    let lease = granted_lease(TTL);
+    let policy = RenewPolicy {
+        max_hold: Some(TTL * 2),
+    };
+    assert!(lease.start_renewal(policy, true));
+    advance(TTL).await;
+    assert!(!lease.should_report_max_hold());
+}
+
+/// A `hold_after_ok` of a nested call takes effect when its caller releases the lock.
+#[tokio::test(start_paused = true)]
+async fn release_retains_the_completed_work_of_nested_calls() {
+    let lease = granted_lease(TTL);
+    lease
+        .retention()
+        .on_nested_success(&lease, &WorkScope::new(None), TTL);
+    assert!(lease.retained_for().is_zero());
+    lease.set_stage(Stage::Releasing);
+    assert_eq!(lease.retained_for(), TTL);
 }
