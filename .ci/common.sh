@@ -43,13 +43,6 @@ debug_bench() {
     cargo bench --profile dev "${workspace[@]}" --bench "$@"
 }
 
-# package ARGUMENT...: builds both crates from the files that would be published. The profile matches that of the
-# workspace's dependencies, so that cargo can reuse them.
-package() {
-    CARGO_TARGET_DIR="$build" CARGO_PROFILE_DEV_DEBUG=false \
-        cargo package -p lock-macros -p lock-runtime --locked --allow-dirty "$@"
-}
-
 # conda_install PROGRAM PACKAGE: makes a program available on the PATH, from conda-forge if it is missing.
 conda_install() {
     PATH="$PATH:$build/tools/$1/bin"

@@ -102,6 +102,6 @@ library redis_py_into python3 "redis $redis_py"
 library redlock_into node "redlock $redlock, ioredis $ioredis"
 
 # Nearly all of them wait most of the time.
-export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))}"
+export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((5 * $(getconf _NPROCESSORS_ONLN)))}"
 
 exec cargo test --workspace --all-features --locked "$@"
