@@ -27,6 +27,8 @@ use crate::calls::{Call, LONG, Mode, inspect, read_error};
 const LOCK: &str = "lock:job";
 const QUEUE: &str = "queue:{lock:job}";
 const FENCE: &str = "fence:{lock:job}";
+/// The year 2286, in milliseconds since the Unix epoch.
+const FAR_FUTURE_MS: u64 = 10_000_000_000_000;
 
 /// How long a server or a whole input may take, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(50);
@@ -110,6 +112,13 @@ impl Server {
     fn value(&mut self) -> Option<Vec<u8>> {
         self.other.get(LOCK).ok().flatten()
     }
+
+    /// Returns the read locks and permits that expire far in the future.
+    fn members(&mut self) -> Vec<Vec<u8>> {
+        self.other
+            .zrangebyscore(LOCK, FAR_FUTURE_MS, "+inf")
+            .unwrap_or_default()
+    }
 }
 
 /// The parts of a waiter's queue entry.
@@ -182,6 +191,7 @@ pub fn stored(data: &[u8]) {
             server.write(line, None);
         }
         let value = server.value();
+        let members = server.members();
         read_error(&guard.extend(LONG).await.unwrap_err());
         guard.release().await;
 
@@ -190,6 +200,10 @@ pub fn stored(data: &[u8]) {
         if value.is_some() {
             assert!(guard.is_none());
             assert_eq!(server.value(), value);
+        }
+        if !members.is_empty() {
+            assert!(guard.is_none() || matches!(call.mode, Mode::Shared | Mode::Permits));
+            assert_eq!(server.members(), members);
         }
         drop(guard);
         locks.shutdown(PATIENCE).await.unwrap();
