@@ -17,6 +17,9 @@ use tokio::time::timeout;
 const CHANNEL_CAPACITY: usize = 1024;
 /// Fewer than the capacity, because the runtime never fills the channel.
 const REQUESTS: usize = 1000;
+/// Requests with a lower number are dropped only after they have been written, so they must be
+/// executed.
+const WRITTEN_BEFORE_DROP: usize = 10;
 
 type Request = BoxFuture<'static, ()>;
 
@@ -72,7 +75,11 @@ async fn assert_order(
         let mut context = Context::from_waker(Waker::noop());
         for &number in &polled {
             let request = requests[number].as_mut().unwrap();
-            if request.poll_unpin(&mut context).is_ready() || is_dropped(number) {
+            let is_ready = request.poll_unpin(&mut context).is_ready();
+            if is_dropped(number) && number < WRITTEN_BEFORE_DROP {
+                connection.ping::<()>().await.unwrap();
+            }
+            if is_ready || is_dropped(number) {
                 requests[number] = None;
             }
         }
@@ -87,9 +94,12 @@ async fn assert_order(
             request.await;
         }
 
+        // A request that was held back could still be written, so make another round trip first.
+        connection.ping::<()>().await.unwrap();
         let executed: Vec<usize> = connection.lrange("order", 0, -1).await.unwrap();
         let mut expected = polled;
-        expected.retain(|number| !is_dropped(*number) || executed.contains(number));
+        let may_be_skipped = |number| is_dropped(number) && number >= WRITTEN_BEFORE_DROP;
+        expected.retain(|number| !may_be_skipped(*number) || executed.contains(number));
         expected.push(REQUESTS);
         assert_eq!(executed, expected, "wrong order with {protocol}");
         server.flush().await;
