@@ -1,7 +1,7 @@
 //! The baseline for each load: sends the Redis commands that the library would send, but directly
 //! through the `redis` crate.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, AsyncConnectionConfig, Pipeline, Script};
@@ -19,6 +19,8 @@ const EXTEND: &str = concat!(
 const TOKEN: &str = "5f0c1f5e-8c0a-4b3e-9d62-3f1d2c4b5a69";
 /// The maximum number of renewals that the library sends in one pipeline.
 const PIPELINE: usize = 1_000;
+/// The default response timeout of the library and of the `redis` crate.
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 
 async fn connect(url: &str) -> MultiplexedConnection {
     let client = redis::Client::open(url).expect("the URL is valid");
@@ -57,10 +59,12 @@ pub(crate) async fn calls(args: ChildArgs) {
         let hash = hash.clone();
         async move {
             let key = format!("lock:order:{id}");
+            let began = Instant::now();
             set(&key, &mut server).await;
+            let would_time_out = began.elapsed() > DEFAULT_TIMEOUT;
             barrier.wait_while_held().await;
             release(&hash, &key, &mut server).await;
-            false
+            would_time_out
         }
     })
     .await;

@@ -29,7 +29,10 @@ pub(crate) fn run(bench: &Bench) -> Vec<Row> {
     let baseline = children::start("calls baseline", &bench.server.url(), &numbers);
     let measured = children::start("calls", &bench.server.url(), &numbers);
     vec![Row {
-        load: format!("{calls} concurrent calls, {waves} rounds"),
+        load: format!(
+            "{calls} concurrent calls, {waves} rounds ({} baseline replies later than the timeout)",
+            baseline.count("unavailable")
+        ),
         calls: calls * waves,
         concurrency: calls,
         unavailable: measured.count("unavailable"),
