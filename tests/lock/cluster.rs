@@ -13,6 +13,7 @@ use tests::cluster::{ClusterSet, Proxies, key_in, slot_of};
 use tests::events;
 use tests::history::History;
 use tests::monitor::Monitor;
+use tests::process::one_at_a_time;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -362,6 +363,7 @@ async fn lease_is_renewed_in_a_migrating_slot() {
 /// A graceful failover fails no call and preserves mutual exclusion (guarantee 1, guarantee 11).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_call_fails_during_a_graceful_failover() {
+    let _busy = one_at_a_time().await;
     let cluster = ClusterSet::start().await;
     let processes = processes(&cluster, LockManager::builder).await;
     let history = History::new();
