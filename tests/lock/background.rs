@@ -52,9 +52,8 @@ mod release_delivery {
             let guard = observer.block_on(locks.lock(format!("job:{n}"), TTL).acquire());
             let outcome = observer.block_on(guard.expect("the lock was released").release());
             assert_eq!(outcome, ReleaseOutcome::Released);
-            // Let the stalled runtime send its pending release. The key no longer holds that
-            // release's token.
-            stalled.block_on(tokio::task::yield_now());
+            // The stalled runtime sends its own copy of the release with its next call. The key
+            // then no longer holds that release's token.
         }
         observer.block_on(locks.shutdown(PATIENCE)).unwrap();
         drop(stalled);

@@ -216,7 +216,8 @@ impl Pipeliner {
     }
 
     /// Queues a command that no caller awaits. It is written with the next command, or when this
-    /// thread has nothing else to do.
+    /// thread has nothing else to do. If `block_on` returns first, tokio discards that wake-up, and
+    /// the caller must treat the connection like one whose runtime is blocked.
     ///
     /// Waking the writer now would put it into this worker's LIFO slot, where no other thread can
     /// steal it. If the caller then blocked its thread, all commands on the connection would wait.
