@@ -159,3 +159,38 @@ impl Drop for Attempt {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::tests::spec;
+    use crate::lock::tests::{Reply, Scripted, TTL};
+    use crate::types::options::{LockOptions, Mode};
+    use crate::types::util::lock;
+
+    fn attempt(manager: &Arc<ManagerInner>) -> Attempt {
+        let request = Request::new(spec(TTL, Mode::Exclusive), LockOptions::default());
+        Attempt::new(manager, &request).unwrap()
+    }
+
+    /// Guarantee 3: the keys of the first request must not block the second.
+    #[tokio::test(start_paused = true)]
+    async fn inconclusive_request_is_repeated_with_a_new_token_that_may_replace_the_old_one() {
+        let (backend, manager) = Scripted::start(&[Reply::Inconclusive]);
+        let reply = attempt(&manager).send(AcquireOptions::default()).await;
+        assert!(matches!(reply, Ok(AttemptReply::Granted(_))));
+        let received = lock(&backend.received);
+        assert_ne!(received[1].token, received[0].token);
+        assert_eq!(received[1].abandoned, [Arc::clone(&received[0].token)]);
+    }
+
+    /// Guarantee 1: a delayed undo of the first request must not delete the keys of a later one.
+    #[tokio::test(start_paused = true)]
+    async fn outvoted_request_is_not_repeated_and_its_token_is_replaced() {
+        let (backend, manager) = Scripted::start(&[Reply::Outvoted]);
+        let mut attempt = attempt(&manager);
+        let reply = attempt.send(AcquireOptions::default()).await;
+        assert!(matches!(reply, Ok(AttemptReply::Held(..))));
+        assert_ne!(attempt.spec.target.token, lock(&backend.received)[0].token);
+    }
+}

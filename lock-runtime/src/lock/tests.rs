@@ -13,7 +13,7 @@ pub(crate) use crate::backend::tests::Refusing;
 use crate::backend::tests::{Executed, RESPONSE_TIMEOUT, granted_lease};
 use crate::backend::{
     AcquireOptions, AcquireReply, BoxFuture, Capabilities, Check, Extended, HandoffReply, InDoubt,
-    QueueAction, QueueSupport, Released, StoreFuture, Watch,
+    NextToken, QueueAction, QueueSupport, Released, StoreFuture, Watch,
 };
 use crate::types::signal::KeyChangeSignal;
 use crate::types::topology::{Topology, TopologyKind};
@@ -77,6 +77,10 @@ pub(crate) enum Reply {
     Watched,
     /// Held, and the caller is queued in Redis.
     Queued,
+    /// Held, and the token must not be used again, as on a quorum.
+    Outvoted,
+    /// Like `Outvoted`, but the reply does not show that the lock is held, and keys may remain.
+    Inconclusive,
     /// A release finds no key.
     Gone,
     Timeout,
@@ -84,6 +88,8 @@ pub(crate) enum Reply {
 
 pub(super) struct Received {
     at: Instant,
+    pub(super) token: Arc<str>,
+    pub(super) abandoned: Vec<Arc<str>>,
     pub(super) watch: bool,
     pub(super) queues: QueueAction,
     pub(super) entry: Option<Arc<QueueEntry>>,
@@ -94,6 +100,7 @@ pub(crate) struct Scripted {
     replies: Mutex<VecDeque<Reply>>,
     queueing: QueueSupport,
     began: Instant,
+    next_token: Mutex<Option<NextToken>>,
     pub(super) received: Mutex<Vec<Received>>,
     /// The time and the retention of each undo.
     pub(crate) undone: Mutex<Vec<(Duration, Duration)>>,
@@ -116,6 +123,7 @@ impl Scripted {
             replies,
             queueing,
             began: Instant::now(),
+            next_token: Mutex::default(),
             received,
             undone,
         });
@@ -163,6 +171,8 @@ impl Backend for Scripted {
         let entry = matches!(reply, Ok(Reply::Queued)).then(|| QueueEntry::for_token(sent, target));
         lock(&self.received).push(Received {
             at,
+            token: Arc::clone(&target.token),
+            abandoned: options.abandoned.to_vec(),
             watch: options.watch,
             queues: options.queues,
             entry,
@@ -171,6 +181,14 @@ impl Backend for Scripted {
             sleep(ROUND_TRIP).await;
             let changed: Option<BoxFuture<'static, ()>> = match reply? {
                 Reply::Polled => None,
+                reply @ (Reply::Outvoted | Reply::Inconclusive) => {
+                    *lock(&self.next_token) = Some(NextToken {
+                        in_doubt: InDoubt::default(),
+                        leaves_keys: reply == Reply::Inconclusive,
+                        is_inconclusive: reply == Reply::Inconclusive,
+                    });
+                    None
+                }
                 Reply::Watched => Some(Box::pin(pending())),
                 Reply::Queued => {
                     let entry = QueueEntry::for_token(sent, target);
@@ -199,6 +217,10 @@ impl Backend for Scripted {
                 },
             })
         })
+    }
+
+    fn next_token(&self, _: &InDoubt) -> Option<NextToken> {
+        lock(&self.next_token).take()
     }
 
     fn queueing(&self, _: &LockTarget) -> QueueSupport {

@@ -210,3 +210,11 @@ async fn cleanup_outlasts_a_stall_that_is_longer_than_the_ttl() {
     };
     assert!(!leaves_key(request, false, &[TTL * 2]).await);
 }
+
+/// A key that a delayed request sets must not block callers for most of a short ttl.
+#[test]
+fn first_repeat_follows_after_a_sixteenth_of_the_ttl_and_within_a_second() {
+    for (ttl, first) in [(SECOND, SECOND / 16), (SECOND * 60, SECOND)] {
+        assert_eq!(repeat_pauses(ttl).next(), Some(first));
+    }
+}

@@ -3,9 +3,12 @@ use std::future::{pending, ready};
 use super::*;
 use crate::backend::queue_entry::QueueEntry;
 use crate::backend::quorum::Quorum;
-use crate::backend::tests::RESPONSE_TIMEOUT;
+use crate::backend::tests::{RESPONSE_TIMEOUT, spec};
 use crate::backend::{Backend, BoxFuture, LockTarget, SentRequest, Settled};
-use crate::lock::tests::{Refusing, Reply, Scripted, TTL, manager_on};
+use crate::lock::acquire::acquire;
+use crate::lock::tests::{MS, Refusing, Reply, Scripted, TTL, manager_on};
+use crate::types::options::{LockOptions, Mode};
+use crate::types::request::Request;
 
 /// Guarantee 5.
 #[tokio::test(start_paused = true)]
@@ -152,5 +155,69 @@ async fn after_a_release_a_shutdown_waits_only_for_quorum_servers_that_may_have_
             waits,
             "{is_quorum}, {held:?}"
         );
+    }
+}
+
+/// Guarantee 3: an undo always finds a retained key, so that does not show that the delayed request
+/// has arrived.
+#[tokio::test]
+async fn cleanup_after_a_release_stops_at_the_first_key_found_unless_it_is_retained() {
+    for is_retained in [false, true] {
+        let (backend, manager) = Scripted::start(&[]);
+        let lease = manager.granted(MS * 50);
+        if is_retained {
+            lease.retention().add_nested(lease.now() + TTL * 100);
+        }
+        let in_doubt = InDoubt::default();
+        let request = Path(Some(Settled::ConnectionEnded));
+        in_doubt.sent(Arc::new(request)).unwrap();
+        let owners = Arc::strong_count(&manager);
+        after_release(&lease, &in_doubt);
+        // The cleanup runs on the background thread, and owns the manager until it ends.
+        while Arc::strong_count(&manager) > owners {
+            sleep(MS).await;
+        }
+        let undos = lock(&backend.undone).len();
+        assert_eq!(undos > 1, is_retained, "{undos} undos");
+    }
+}
+
+/// Guarantee 3: a caller is not blocked by a key that its own process has abandoned.
+#[tokio::test(start_paused = true)]
+async fn next_caller_may_replace_an_abandoned_token_unless_its_key_is_retained() {
+    for is_retained in [false, true] {
+        let (backend, manager) = Scripted::start(&[]);
+        let lease = manager.granted(TTL);
+        if is_retained {
+            lease.retention().add_nested(lease.now() + TTL);
+        }
+        let task = CleanupTask {
+            manager: &manager,
+            spec: &lease,
+            lease: Some(Arc::clone(&lease.state)),
+            was_granted: false,
+            delays_shutdown: false,
+        };
+        let _cleanup = task.start(&InDoubt::default());
+        let request = Request::new(spec(TTL, Mode::Exclusive), LockOptions::default());
+        let _guard = acquire(&manager, &Arc::new(request)).await.unwrap();
+        let abandoned = lock(&backend.received)[0].abandoned.clone();
+        assert_eq!(abandoned.contains(&lease.target.token), !is_retained);
+    }
+}
+
+/// Guarantee 3: a quorum server that has missed the release keeps an extended key beyond the ttl.
+#[tokio::test(start_paused = true)]
+async fn cleanup_outlasts_an_extension_only_on_a_quorum() {
+    let server = || Arc::<Refusing>::default() as Arc<dyn Backend>;
+    let quorum = Quorum::new(vec![server(), server(), server()], RESPONSE_TIMEOUT);
+    for (backend, lasts) in [
+        (server(), RESPONSE_TIMEOUT + TTL),
+        (Arc::new(quorum), TTL * 3),
+    ] {
+        let lease = manager_on(backend).granted(TTL);
+        lease.before_extension(TTL * 3);
+        let until = deadline(&lease.manager, TTL, Some(&lease));
+        assert_eq!(until - Instant::now(), lasts);
     }
 }
