@@ -136,7 +136,11 @@ impl Comparison {
         } = self;
         let per_second = (scenario.managers * scenario.affected_servers()) as u64;
         let mut misses = Vec::new();
-        let limit = per_second * scenario.fault_length.as_secs();
+        // The count covers all servers. A manager may open two connections to a healthy one: the
+        // first of its background thread, and a spare one if that handshake delays the server.
+        let healthy = scenario.topology.servers() - scenario.affected_servers();
+        let to_healthy = (scenario.managers * healthy * 2) as u64;
+        let limit = per_second * scenario.fault_length.as_secs() + to_healthy;
         if library.connections_during_fault() > limit {
             misses.push(format!("more than {limit} connections during the fault"));
         }
