@@ -8,6 +8,7 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest};
 use tests::managers::patient;
 use tests::monitor::Monitor;
+use tests::process::one_at_a_time;
 use tests::proxy::{Flow, Proxy};
 use tests::server::RedisServer;
 use tests::stopwatch::Stopwatch;
@@ -264,6 +265,8 @@ async fn holder_can_acquire_a_second_key_wanted_by_the_waiters_it_blocks() {
 /// once in total, not once per multi-key caller.
 #[tokio::test]
 async fn blocked_multi_key_callers_delay_acquiring_a_free_key_by_about_2_s_at_most() {
+    // The 30 looping callers need CPU time to leave the queue, and that time is part of the wait.
+    let _busy = one_at_a_time().await;
     let server = RedisServer::start().await;
     let mut loops = Loops::default();
     for keys in [["a", "b"], ["b", "c"], ["a", "c"]]
