@@ -12,6 +12,7 @@ use tests::process::ran_in_separate_process;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, events, eventually};
+use tokio::runtime::Builder;
 
 const TTL: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -272,4 +273,42 @@ async fn spare_connections_are_limited_even_if_their_handshakes_succeed() {
         "{opened} connections in {:?}",
         began.elapsed()
     );
+}
+
+/// Packet loss stalls one connection at a time, so a spare connection replies first. Each stall is
+/// shorter than the response timeout, and a hand-written lock would simply wait.
+#[tokio::test]
+async fn calls_survive_a_short_stall_after_their_connections_were_replaced() {
+    const LONG_TIMEOUT: Duration = Duration::from_secs(6);
+    let (_server, proxy, _) = start().await;
+    let locks = patient()
+        .response_timeout(LONG_TIMEOUT)
+        .connect(&proxy.url())
+        .await
+        .unwrap();
+    let for_an_order = |name| {
+        move |command: &Command| {
+            command.is(name) && command.words().iter().any(|word| word.contains("order:"))
+        }
+    };
+    proxy.every_where(for_an_order("SET"), Fault::HoldReply);
+    let second_stall = Fault::DelayReply(LONG_TIMEOUT * 2 / 5);
+    proxy.every_where(for_an_order("EVALSHA"), second_stall);
+
+    // Each runtime has its own connection, and one spare connection closes both.
+    let call = |id: u32| {
+        let warm_up = locks.lock(format!("warm-up:{id}"), TTL);
+        let order = locks.lock(format!("order:{id}"), TTL);
+        tokio::task::spawn_blocking(move || {
+            let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async {
+                warm_up.acquire().await?.release().await;
+                order.acquire().await.map(drop)
+            })
+        })
+    };
+    for result in [call(1), call(2)] {
+        result.await.unwrap().expect("the second stall is short");
+    }
+    assert_eq!(sent_for(&proxy, "lock:order:1")[..2], ["SET", "EVALSHA"]);
 }

@@ -294,7 +294,7 @@ async fn acquisition_with_lost_replies_leaves_no_key() {
     let proxy = Proxy::start(server.port());
     let locks = connect(&proxy.url()).await;
     for name in ["SET", "EVAL"] {
-        proxy.next(name, Fault::SwallowReply);
+        proxy.next(name, Fault::HoldReply);
     }
     assert_eq!(assert_unavailable(&locks).await, StoreErrorKind::Timeout);
     eventually("the key is cleaned up", PATIENCE, async || {

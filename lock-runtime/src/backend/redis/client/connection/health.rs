@@ -26,7 +26,7 @@ use crate::types::util::lock;
 
 /// A server that has been loading its data for this long may have been replaced.
 const LOADING_TOO_LONG: Duration = Duration::from_secs(1);
-/// How long a connection counts as slow after it has broken a silence.
+/// How long a connection counts as slow after a silence.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
 /// Decides whether a request waits for a connection that is behind.
@@ -118,7 +118,7 @@ impl Health {
     pub(crate) fn note_reply(&self) {
         self.replies.fetch_add(1, Ordering::SeqCst);
         if self.is_silent() {
-            *lock(&self.slow_until) = Some(Instant::now() + SLOW_FOR);
+            self.note_slow(Instant::now());
             self.set_silent(false);
         }
     }
@@ -152,7 +152,12 @@ impl Health {
         until(&self.on_silence, || !self.is_silent()).await;
     }
 
-    /// Returns `true` if the connection has recently been silent, and has then replied after all.
+    /// Records that a silence of this connection, or of one that it replaces, ended at this time.
+    pub(crate) fn note_slow(&self, at: Instant) {
+        *lock(&self.slow_until) = Some(at + SLOW_FOR);
+    }
+
+    /// Returns `true` if [such a silence](Self::note_slow) ended recently.
     pub(crate) fn is_slow(&self) -> bool {
         lock(&self.slow_until).is_some_and(|until| Instant::now() < until)
     }

@@ -365,6 +365,11 @@ impl Node {
 
     /// Puts a new connection into service.
     pub(super) fn install(self: &Arc<Self>, key: ConnectionKey, connection: &Connection) {
+        // The replaced connections may only have stalled, as after packet loss. Their requests are
+        // resent only once, so another short stall must not replace this connection too.
+        if let Some((health, at)) = connection.health().zip(self.spares.replaced_at()) {
+            health.note_slow(at);
+        }
         *lock(&self.latest_address) = connection.address().cloned();
         let confirmed = self
             .sentinels()

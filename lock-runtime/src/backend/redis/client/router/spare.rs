@@ -83,8 +83,8 @@ struct Attempts {
     /// When the attempt that is in progress must end.
     open_until: Option<Instant>,
     intervals: ConnectIntervals,
-    /// The latest spare connection replied first.
-    has_replaced: bool,
+    /// Set if the latest spare connection replied first.
+    replaced_at: Option<Instant>,
 }
 
 /// An attempt to open a spare connection, until it is dropped.
@@ -138,7 +138,7 @@ impl SpareBudget {
         let ends_at = now + interval.max(connect_timeout);
         state.next_at = Some(now + interval);
         state.open_until = Some(ends_at);
-        state.has_replaced = false;
+        state.replaced_at = None;
         Ok(ends_at)
     }
 
@@ -150,13 +150,18 @@ impl SpareBudget {
             .next_at
             .max(state.open_until)
             .is_some_and(|at| Instant::now() >= at + LONGEST_INTERVAL);
-        if is_rested || state.has_replaced && !is_unproven {
+        if is_rested || state.replaced_at.is_some() && !is_unproven {
             *state = Attempts::default();
         }
     }
 
     fn note_replaced(&self) {
-        lock(&self.0).has_replaced = true;
+        lock(&self.0).replaced_at = Some(Instant::now());
+    }
+
+    /// Returns when the latest spare connection replaced another one, if it did.
+    pub(super) fn replaced_at(&self) -> Option<Instant> {
+        lock(&self.0).replaced_at
     }
 }
 
