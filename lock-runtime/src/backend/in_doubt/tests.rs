@@ -48,3 +48,42 @@ fn a_closed_record_keeps_its_requests_and_rejects_new_ones() {
     );
     assert_eq!(in_doubt.count(), 1);
 }
+
+#[test]
+fn only_a_release_keeps_its_late_reply_for_the_next_attempt() {
+    let token = InDoubt::default();
+    token.keep_late_reply(LateReply::new("acquisition"));
+    assert!(!token.has_late_reply());
+    drop(token.releases());
+    assert!(!token.has_late_release());
+
+    token.releases().keep_late_reply(LateReply::new("release"));
+    assert!(token.has_late_release());
+    assert_eq!(token.releases().take_late_reply(), Some("release"));
+    assert!(!token.has_late_release());
+
+    token.releases().keep_late_reply(LateReply::new("release"));
+    token.forget_late_release();
+    assert!(!token.releases().has_late_reply());
+}
+
+#[test]
+fn the_late_reply_to_a_handoff_passes_to_the_release_of_the_holder() {
+    let holder = InDoubt::default();
+    let next = InDoubt::default();
+    let handoff = HandoffInFlight::new(&holder, &next);
+    for _ in 0..2 {
+        next.sent(Arc::new(Executed)).unwrap();
+    }
+    next.keep_late_reply(LateReply::new("handoff"));
+    drop(handoff);
+    assert_eq!(next.count(), 2, "the next caller still needs a cleanup");
+    assert!(!next.has_late_reply());
+
+    let releases = holder.releases();
+    assert_eq!(releases.count(), 2);
+    assert_eq!(releases.take_late_reply(), Some("handoff"));
+    releases.keep_late_reply(LateReply::new("late again"));
+    drop(releases);
+    assert!(holder.has_late_release());
+}

@@ -200,6 +200,8 @@ impl BackgroundReleases {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use super::*;
     use crate::backend::redis::tests::unused_connection;
 
@@ -226,6 +228,17 @@ mod tests {
                 .iter()
                 .all(|outcome| matches!(outcome, BackgroundOutcome::Unanswered))
         );
+    }
+
+    #[test]
+    fn reply_is_reported_to_the_callback() {
+        let (sender, outcome) = mpsc::channel();
+        let release = BackgroundReleases::default().begin(
+            &unused_connection(),
+            Box::new(move |outcome| sender.send(outcome).unwrap()),
+        );
+        release.0.on_reply(Ok(Value::Int(0)));
+        assert!(matches!(outcome.try_recv(), Ok(BackgroundOutcome::Lost)));
     }
 
     #[tokio::test(start_paused = true)]

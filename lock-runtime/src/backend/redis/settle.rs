@@ -136,3 +136,45 @@ impl SentRequest for ExternalRequest {
         Self::may_be_resent(self)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::backend::redis::tests::unused_connection;
+
+    #[test]
+    fn resolving_a_connection_keeps_the_requests_of_other_connections() {
+        let log = InDoubt::default();
+        let [first, second] = [(); 2].map(|()| unused_connection());
+        let [_, id, _] = [&first, &second, &first]
+            .map(|connection| log.begin(InFlight::Owned(connection)).unwrap());
+        log.resolve_all(&first);
+        assert_eq!(log.count(), 1);
+        log.resolve(id);
+        assert!(!log.has_unresolved());
+    }
+
+    #[test]
+    fn suspended_release_is_resumed_once() {
+        let log = InDoubt::for_releases();
+        log.suspend(Suspended {
+            connection: unused_connection(),
+            id: 7,
+            reply: oneshot::channel().1,
+        });
+        assert_eq!(log.resume().map(|attempt| attempt.id), Some(7));
+        assert!(log.resume().is_none());
+    }
+
+    #[test]
+    fn delay_is_remembered_and_its_end_is_recorded() {
+        let log = InDoubt::default();
+        assert!(!log.has_been_delayed());
+        log.begin_delay();
+        assert!(log.has_been_delayed() && log.admitted().is_none());
+        log.end_delay();
+        assert!(log.has_been_delayed() && log.admitted().is_some());
+    }
+}

@@ -358,6 +358,14 @@ mod tests {
         );
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn cleanup_uses_another_connection_after_a_third_of_the_timeout() {
+        let request = abandoned(&External::new(Unknown::default()));
+        let began = Instant::now();
+        request.given_up(SECOND * 3 / 2).await;
+        assert_eq!(began.elapsed(), SECOND / 2);
+    }
+
     #[test]
     fn request_dropped_outside_a_runtime_may_still_arrive() {
         let runtime = tokio::runtime::Builder::new_current_thread()
