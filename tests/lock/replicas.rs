@@ -243,15 +243,17 @@ async fn connect_checks_for_the_wait_command_and_unsafe_server_settings() {
     assert_eq!(warnings(), ["unacknowledged"]);
     primary.config_set("min-replicas-to-write", "1").await;
     connect(0).await;
-    assert_eq!(
-        warnings(),
-        ["unacknowledged"],
-        "min-replicas-to-write should suppress the warning"
-    );
+    let mut expected = vec!["unacknowledged"];
+    // That setting suppresses the warning, except in versions that do not apply it to scripts.
+    if (0..7).any(|patch| tests::server::version() == format!("Redis 6.2.{patch}")) {
+        expected.push("unacknowledged");
+    }
+    assert_eq!(warnings(), expected);
     primary.config_set("maxmemory", "100mb").await;
     primary.config_set("maxmemory-policy", "volatile-lru").await;
     connect(1).await;
-    assert_eq!(warnings(), ["unacknowledged", "evicts"]);
+    expected.push("evicts");
+    assert_eq!(warnings(), expected);
 }
 
 /// Acquires and releases a lock on each of the connections that send `WAIT`.
