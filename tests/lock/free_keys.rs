@@ -264,8 +264,10 @@ async fn holder_can_acquire_a_second_key_wanted_by_the_waiters_it_blocks() {
 /// for multi-key callers that cannot use it. These reservations must delay a caller of the free key
 /// once in total, not once per multi-key caller.
 #[tokio::test]
-async fn blocked_multi_key_callers_delay_acquiring_a_free_key_by_about_2_s_at_most() {
-    // The 30 looping callers need CPU time to leave the queue, and that time is part of the wait.
+async fn blocked_multi_key_callers_delay_acquiring_a_free_key_only_once() {
+    // The delay is about 2 s, plus the CPU time that the callers need to leave the queue. One
+    // reservation for each of the 10 callers of `a` and `b` would take several times as long.
+    const LIMIT: Duration = Duration::from_secs(4);
     let _busy = one_at_a_time().await;
     let server = RedisServer::start().await;
     let mut loops = Loops::default();
@@ -285,7 +287,7 @@ async fn blocked_multi_key_callers_delay_acquiring_a_free_key_by_about_2_s_at_mo
         let (inner, waited) = stopwatch
             .time(holder.lock("b", TTL).wait(TTL).acquire())
             .await;
-        assert!(waited < MS * 2_000 + MARGIN, "{waited:?}");
+        assert!(waited < LIMIT, "{waited:?}");
         inner.unwrap().release().await;
         outer.release().await;
     }
