@@ -152,6 +152,7 @@ mod tests {
             .map(|connection| log.begin(InFlight::Owned(connection)).unwrap());
         log.resolve_all(&first);
         assert_eq!(log.count(), 1);
+        assert!(log.has_unresolved());
         log.resolve(id);
         assert!(!log.has_unresolved());
     }
