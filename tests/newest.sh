@@ -13,7 +13,8 @@ if [ $# -eq 0 ]; then
 fi
 
 build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
-copy="$build/newest/workspace"
+# Outside its own target directory, where trybuild would not shorten the paths in compiler messages.
+copy="$build/workspace-newest"
 rm -rf "$copy"
 mkdir -p "$copy"
 # tar keeps the modification times, so a second run rebuilds nothing.
