@@ -240,6 +240,8 @@ async fn late_notification_does_not_grant_the_lock() {
     let late = three.waiter(1).await;
     let next = three.waiter(2).await;
     three.receive_notifications(0).await;
+    // Hold the requests too, because the waiter's periodic poll would claim the reservation.
+    three.proxies[1].requests(Flow::Hold);
     three.proxies[1].replies(Flow::Hold);
     release(held).await;
     let guard = next
