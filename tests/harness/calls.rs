@@ -1,6 +1,6 @@
 //! Runs annotated functions, each with a fresh in-memory backend.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -9,6 +9,10 @@ use tokio::runtime::Builder;
 
 use crate::PATIENCE;
 use crate::events::{Event, Recorder, enable_callsites};
+
+/// A type-erased call. Compiling tokio's `block_on` for each of the hundreds of call types in the
+/// attribute tests would take longer than compiling the tests themselves.
+type Call<'a> = Pin<&'a mut dyn Future<Output = ()>>;
 
 /// Runs a call to completion, and asserts that it acquired a lock and released all of its locks.
 ///
@@ -29,15 +33,21 @@ pub fn run<F: Future>(call: F) -> F::Output {
 /// Same as [`run`].
 #[track_caller]
 pub fn run_with_keys<F: Future>(call: F) -> (F::Output, Vec<String>) {
+    let mut output = None;
+    let keys = record_keys(pin!(async { output = Some(call.await) }));
+    (output.expect("the call has finished"), keys)
+}
+
+#[track_caller]
+fn record_keys(call: Call<'_>) -> Vec<String> {
     let (recorder, guard) = Recorder::install();
     let locks = LockManager::builder().prefix("").build_in_memory();
-    let output = block_on(async {
-        let output = locks.scope(call).await;
+    block_on(async {
+        locks.scope(call).await;
         locks
             .shutdown(PATIENCE)
             .await
             .expect("pending releases should finish");
-        output
     });
     drop(guard);
     let keys = |outcome| {
@@ -56,7 +66,7 @@ pub fn run_with_keys<F: Future>(call: F) -> (F::Output, Vec<String>) {
     released.sort();
     assert!(!acquired.is_empty(), "no lock was acquired");
     assert_eq!(released, sorted, "every acquired key should be released");
-    (output, acquired)
+    acquired
 }
 
 /// Runs a call while another caller holds `key`.
@@ -66,17 +76,23 @@ pub fn run_with_keys<F: Future>(call: F) -> (F::Output, Vec<String>) {
 /// If the call is not rejected with `Busy` for `key`.
 #[track_caller]
 pub fn run_while_held<F: Future>(key: &str, call: F) -> F::Output {
+    let mut output = None;
+    assert_rejected(key, pin!(async { output = Some(call.await) }));
+    output.expect("the call has finished")
+}
+
+#[track_caller]
+fn assert_rejected(key: &str, call: Call<'_>) {
     let (recorder, guard) = Recorder::install();
     let locks = LockManager::builder().prefix("").build_in_memory();
-    let output = block_on(async {
+    block_on(async {
         let other = locks
             .lock(key, Duration::from_secs(60))
             .acquire()
             .await
             .expect("the lock is free");
-        let output = locks.scope(call).await;
+        locks.scope(call).await;
         other.release().await;
-        output
     });
     drop(guard);
     let refused = |event: &Event| event.field("outcome") == "busy" && event.field("key") == key;
@@ -84,7 +100,6 @@ pub fn run_while_held<F: Future>(key: &str, call: F) -> F::Output {
         recorder.events().iter().any(refused),
         "the call was not rejected for {key:?}"
     );
-    output
 }
 
 /// Polls `call` ten times with an in-memory manager, and then drops it. Use this for a call that is
