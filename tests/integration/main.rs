@@ -11,6 +11,7 @@ mod harness;
 mod languages;
 mod layers;
 mod managers;
+mod migration;
 mod monitoring;
 mod readme;
 mod recipes;

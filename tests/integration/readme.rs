@@ -256,16 +256,16 @@ fn both_readmes_have_the_same_code() {
 fn every_rust_example_is_tested() {
     let doctested = read("tests/harness/lib.rs");
     let excerpts = [
+        "tests/integration/migration",
         "tests/integration/recipes",
         "tests/integration/shutdown",
         "tests/integration/transactions",
     ];
-    let mut excerpts: Vec<_> = excerpts
+    let excerpts: Vec<_> = excerpts
         .iter()
         .flat_map(|folder| files(folder, "rs"))
         .map(read)
         .collect();
-    excerpts.push(rslock_example());
     for (path, text) in pages() {
         let is_compiled = doctested.contains(&format!("\"{}\"", path.display()))
             || path == Path::new(REFERENCE)
@@ -494,57 +494,6 @@ async fn example_from_the_testing_page_passes_outside_the_workspace() {
     let output = shop.cargo("test").await;
     assert!(output.contains("test result: ok. 1 passed"), "{output}");
 }
-
-/// Returns the `rslock` example of `docs/migrating.md`. It cannot be a doctest, because this
-/// package does not depend on `rslock`.
-fn rslock_example() -> String {
-    block_containing("docs/migrating.md", "rslock::LockManager")
-}
-
-/// The code before and after the migration uses the same lock, as a rolling deployment requires.
-#[tokio::test]
-async fn old_and_new_locks_in_the_migration_guide_exclude_each_other() {
-    let server = RedisServer::start().await;
-    let old_dependencies = r#"
-anyhow = "1"
-redis = { version = "1", default-features = false, features = ["script", "tokio-comp"] }
-rslock = { version = "0.10", features = ["tokio-comp"] }
-"#;
-    let shop = ExternalCrate::new("migration", "2024", |dependencies| {
-        dependencies + old_dependencies
-    });
-    let set_nx = block_containing("docs/migrating.md", "const RELEASE");
-    let main = ROLLING_DEPLOYMENT.replace("REDIS_URL", &server.url());
-    shop.write("src/main.rs", &[set_nx, rslock_example(), main].join("\n"));
-    // The annotated function and the `rslock` version are each called twice. Each prints its line
-    // only once, in the call that finds the lock free.
-    assert_eq!(shop.cargo("run").await, "paying 7\npaying 7\n");
-}
-
-const ROLLING_DEPLOYMENT: &str = r#"
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let ttl = Duration::from_secs(60);
-    let new = lock_runtime::LockManager::builder().connect_timeout(ttl).response_timeout(ttl);
-    let new = new.connect("REDIS_URL").await?;
-    let old = rslock::LockManager::new(vec!["REDIS_URL"]);
-    let mut redis = redis::Client::open("REDIS_URL")?.get_multiplexed_async_connection().await?;
-
-    let held_by_old = old.lock("lock:order:7".as_bytes(), ttl).await?;
-    let error = new.scope(after(7)).await.unwrap_err();
-    assert!(error.downcast::<lock_runtime::LockError>()?.is_busy());
-    old.unlock(&held_by_old).await;
-
-    let held_by_new = new.lock("order:7", ttl).acquire().await?;
-    assert!(before(&old, 7).await.is_err());
-    assert_eq!(pay_order(&mut redis, 7, "old").await.unwrap_err().to_string(), "busy");
-    assert_eq!(held_by_new.release().await, lock_runtime::ReleaseOutcome::Released);
-
-    pay_order(&mut redis, 7, "old").await?;
-    before(&old, 7).await?;
-    new.scope(after(7)).await
-}
-"#;
 
 #[tokio::test]
 async fn attribute_works_when_the_lock_runtime_dependency_is_renamed() {

@@ -1,0 +1,60 @@
+//! Runs the examples of `docs/migrating.md` that use another lock, which are the files in
+//! `migration/`. Old and new code must exclude each other, as a rolling deployment requires.
+
+use lock_runtime::{LockError, ReleaseOutcome};
+use tests::managers::{patient, patient_connection};
+use tests::server::RedisServer;
+
+const KEY: &str = "lock:order:7";
+const TTL: std::time::Duration = std::time::Duration::from_secs(60);
+
+#[expect(
+    clippy::unused_async,
+    reason = "the example's `charge` is a placeholder"
+)]
+mod from_set_nx {
+    use super::*;
+
+    include!("migration/set_nx.rs");
+
+    #[tokio::test]
+    async fn old_code_is_rejected_until_the_new_code_releases() {
+        let server = RedisServer::start().await;
+        let new = patient().connect(&server.url()).await.unwrap();
+        let mut old = patient_connection(&redis::Client::open(server.url()).unwrap()).await;
+
+        let held = new.lock("order:7", TTL).acquire().await.unwrap();
+        let error = pay_order(&mut old, 7, "old").await.unwrap_err();
+        assert_eq!(error.to_string(), "busy");
+        assert_eq!(held.release().await, ReleaseOutcome::Released);
+
+        pay_order(&mut old, 7, "old").await.unwrap();
+        assert!(!server.exists(KEY).await);
+    }
+}
+
+mod from_rslock {
+    use super::*;
+
+    include!("migration/rslock.rs");
+
+    #[tokio::test]
+    async fn old_and_new_code_exclude_each_other() {
+        let server = RedisServer::start().await;
+        let new = patient().connect(&server.url()).await.unwrap();
+        let old = rslock::LockManager::new(vec![server.url()]);
+
+        let held_by_old = old.lock(KEY.as_bytes(), TTL).await.unwrap();
+        let error = new.scope(after(7)).await.unwrap_err();
+        assert!(error.downcast::<LockError>().unwrap().is_busy());
+        old.unlock(&held_by_old).await;
+
+        let held_by_new = new.lock("order:7", TTL).acquire().await.unwrap();
+        assert!(before(&old, 7).await.is_err());
+        assert_eq!(held_by_new.release().await, ReleaseOutcome::Released);
+
+        before(&old, 7).await.unwrap();
+        new.scope(after(7)).await.unwrap();
+        assert!(!server.exists(KEY).await);
+    }
+}
