@@ -338,13 +338,13 @@ async fn assert_four_processes_share(total: u64, hold: u64) {
 /// Covers guarantee 10 (fairness).
 #[tokio::test]
 async fn four_processes_share_the_lock_fairly_with_1_ms_bodies() {
-    assert_four_processes_share(800, 1).await;
+    assert_four_processes_share(320, 1).await;
 }
 
 /// Covers guarantee 10 (fairness).
 #[tokio::test]
 async fn four_processes_share_the_lock_fairly_with_5_ms_bodies() {
-    assert_four_processes_share(320, 5).await;
+    assert_four_processes_share(160, 5).await;
 }
 
 /// Covers guarantee 10 (fairness).

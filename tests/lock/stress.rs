@@ -1,6 +1,6 @@
-//! Stress test: four processes run 100,000 operations in every lock mode on one server. Mutual
-//! exclusion is checked on their recorded history, and a negative control shows that the check
-//! detects violations.
+//! Stress test: four processes run 10,000 operations in every lock mode on one server, or 100,000
+//! with `STRESS=long`. Mutual exclusion is checked on their recorded history, and a negative control
+//! shows that the check detects violations.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -278,11 +278,12 @@ async fn run_and_record(operations: u64, keys: u64, wrong: bool) -> (History, [u
 
 /// Covers guarantee 1 (mutual exclusion).
 #[tokio::test]
-async fn hundred_thousand_mixed_operations_keep_mutual_exclusion() {
-    const OPERATIONS: u64 = 100_000;
+async fn mixed_operations_keep_mutual_exclusion() {
+    let is_long = env::var("STRESS").is_ok_and(|value| value == "long");
+    let operations = if is_long { 100_000 } else { 10_000 };
     let _busy = one_at_a_time().await;
     let began = Instant::now();
-    let (history, counts) = run_and_record(OPERATIONS, 40, false).await;
+    let (history, counts) = run_and_record(operations, 40, false).await;
     let ran = began.elapsed();
     let granted: u64 = counts[..4].iter().sum();
     let named: Vec<_> = Counts::NAMES
@@ -295,9 +296,9 @@ async fn hundred_thousand_mixed_operations_keep_mutual_exclusion() {
         named.join(", "),
         history.len()
     );
-    assert_eq!(granted, OPERATIONS);
+    assert_eq!(granted, operations);
     assert!(
-        counts[..4].iter().all(|count| *count > OPERATIONS / 20),
+        counts[..4].iter().all(|count| *count > operations / 20),
         "{named:?}"
     );
     // Each operation records one section per key, and a multi-key operation has two to four keys.
