@@ -9,8 +9,12 @@ unset REDIS_URL
 build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 mkdir -p "$build"
 
-# Any other selection of packages or features makes cargo compile the dependencies again.
-workspace=(--workspace --all-features --locked)
+# The packages and features of tests/run.sh. Any other selection makes cargo compile the dependencies again.
+workspace=(--workspace --features "lock-runtime/cli,lock-runtime/tls-native" --locked)
+
+# Filters for the tests that .ci/run leaves to .ci/long. They build a project of their own, or hold 10,000 locks.
+# shellcheck disable=SC2034 # The scripts that source this file use it.
+slow_tests=(outside_the_workspace ten_thousand)
 
 # A step returns this status if the machine cannot run it.
 skipped=77

@@ -104,4 +104,6 @@ library redlock_into node "redlock $redlock, ioredis $ioredis"
 # Nearly all of them wait most of the time.
 export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((5 * $(getconf _NPROCESSORS_ONLN)))}"
 
-exec cargo test --workspace --all-features --locked "$@"
+# With those that the tests enable, these are all features except tls-rustls-aws-lc. It compiles a large C library that
+# the tests never use, because ring takes precedence.
+exec cargo test --workspace --features lock-runtime/cli,lock-runtime/tls-native --locked "$@"

@@ -496,7 +496,7 @@ async fn example_from_the_testing_page_passes_outside_the_workspace() {
 }
 
 #[tokio::test]
-async fn attribute_works_when_the_lock_runtime_dependency_is_renamed() {
+async fn renamed_lock_runtime_dependency_works_outside_the_workspace() {
     for edition in ["2021", "2024"] {
         let shop = ExternalCrate::new("renamed", edition, |dependencies| {
             let renamed = dependencies.replace(

@@ -54,7 +54,7 @@ async fn assert_all_connected(locks: &LockManager) {
     .await;
 }
 
-/// With `--all-features`, the `redis` crate is built with both rustls and native-tls and loads no
+/// With `tests/run.sh`, the `redis` crate is built with both rustls and native-tls and loads no
 /// root certificates, so this library must load the system's roots.
 #[tokio::test]
 async fn system_roots_are_trusted_with_every_tls_feature() {
