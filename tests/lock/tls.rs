@@ -23,7 +23,7 @@ const NAMES: [&str; 2] = ["127.0.0.1", "localhost"];
 
 /// A TLS server, with its certificate files and port.
 struct TlsServer {
-    _server: RedisServer,
+    server: RedisServer,
     _files: TlsFiles,
     port: u16,
 }
@@ -40,7 +40,7 @@ impl TlsServer {
         let args = files.args(port);
         let args: Vec<_> = args.iter().map(String::as_str).collect();
         Self {
-            _server: RedisServer::start_with(&args).await,
+            server: RedisServer::start_with(&args).await,
             _files: files,
             port,
         }
@@ -75,6 +75,19 @@ async fn private_ca_and_client_certificate_work() {
         .unwrap();
     let guard = locks.lock("order:1", TTL).renew().acquire().await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
+}
+
+#[tokio::test]
+async fn server_may_offer_only_one_tls_version() {
+    let authority = Authority::new();
+    let secure = TlsServer::start(&authority, &NAMES, false).await;
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        secure.server.config_set("tls-protocols", version).await;
+        let builder = patient().tls(certificates(&authority));
+        let locks = builder.connect(&secure.url()).await.expect(version);
+        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
+    }
 }
 
 /// Verification can be disabled because some hosting providers use certificates from an authority
