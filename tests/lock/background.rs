@@ -7,7 +7,7 @@ use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
 use tests::events;
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
-use tests::proxy::{Command, Fault, Proxy};
+use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::runtime::{Builder, Runtime};
@@ -104,6 +104,25 @@ mod release_delivery {
             }
             observer.block_on(locks.shutdown(PATIENCE)).unwrap();
         }
+    }
+
+    /// A short program may exit one round trip after it has dropped a guard. The proxy simulates
+    /// that: it discards all replies, so the manager cannot react to `NOSCRIPT`.
+    #[tokio::test]
+    async fn first_request_releases_even_if_the_server_lacks_the_script() {
+        let server = RedisServer::start().await;
+        let proxy = Proxy::start(server.port());
+        let locks = connect(&proxy.url()).await;
+        let several = locks.lock_all(["a", "b"], TTL).acquire().await.unwrap();
+        let retained = locks.lock("c", TTL).hold_at_least(TTL / 2);
+        let retained = retained.acquire().await.unwrap();
+        proxy.replies(Flow::Swallow);
+        drop((several, retained));
+        eventually("both locks are released", PATIENCE, async || {
+            let value = server.get("lock:c").await.unwrap();
+            server.keys("lock:*").await == ["lock:c"] && value.ends_with(" kept")
+        })
+        .await;
     }
 
     fn is_release(command: &Command, key: &str) -> bool {

@@ -3,6 +3,8 @@
 //! These tests count commands and connections. The `availability` benchmark also measures the time
 //! to recover.
 
+mod in_time;
+
 use std::time::Duration;
 
 use tests::availability::{Calls, Fault, Scenario, Subject, Topology, run};

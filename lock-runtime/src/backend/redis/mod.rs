@@ -148,10 +148,18 @@ impl RedisBackend {
         token: &InDoubt,
     ) -> Result<Released, Failure> {
         let releases = token.releases();
-        let reply = self
+        let mut reply = self
             .send_or_resume_release(target, retention, false, &releases)
             .await;
-        self.released(target, reply, &releases).await
+        let replaced = reply.as_mut().ok().and_then(|reply| reply.replaced.take());
+        let found = self.released(target, reply, &releases).await;
+        // A resent release finds no key if the first one has deleted it. That reply is checked
+        // last, which gives it the most time to arrive.
+        let first = replaced.and_then(|mut attempt| attempt.try_reply());
+        match first.map(|first| reply::parse_release(&reply::release_of_handoff(target, first))) {
+            Some(Ok(None)) => Ok(Released::Done),
+            _ => found,
+        }
     }
 
     async fn send_or_resume_release(
@@ -409,7 +417,10 @@ impl Backend for RedisBackend {
         let command = match (self.queued_release(target, retention, false), native) {
             (Some(op), _) => LockCommand::queue_op(&op).encode(connection, by, false),
             (None, Some(native)) => native,
-            (None, None) => release.command(by),
+            (None, None) if target.is_plain() && retention.is_zero() => release.command(by),
+            // Only the plain script is preloaded, and the process may exit before it can react to
+            // `NOSCRIPT`.
+            (None, None) => release.command(owned.server.scripts.preferred_for_uncached()),
         };
         let sink = self.releases.begin(connection, on_done);
         owned.pipeliner.send_in_background(command, sink);

@@ -17,8 +17,9 @@
 //!
 //! # Invariants
 //!
-//! - One deadline covers all attempts. A request that had to wait for a usable connection gets at
-//!   least a third of the timeout for its reply.
+//! - One deadline covers all attempts. A request that had to wait for a connection, or was resent,
+//!   has a whole timeout from when it is sent, up to two timeouts in total. With less, it would
+//!   fail on a slow server and put the connection behind again.
 //! - A request without a reply is never sent again on the same connection. One whose caller has
 //!   stopped waiting is [resumed](super::connection::exchange) instead, if its [`RequestLog`] has
 //!   kept it.
@@ -53,7 +54,7 @@ use super::router::{Retry, Route, Router};
 use super::script::{By, NO_OP};
 use super::script_access;
 use super::timeout::Deadline;
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
 
 /// Executes commands on the servers of one router.
 pub(crate) struct Client {
@@ -66,6 +67,9 @@ pub(crate) struct Reply {
     pub(crate) value: Value,
     /// Another attempt of this request got no reply, and may have been executed too.
     pub(crate) maybe_duplicate: bool,
+    /// The attempt on a connection that was replaced, if the [`RequestLog`] has kept it. Its reply
+    /// may have arrived after all.
+    pub(crate) replaced: Option<Box<Suspended>>,
     /// Signals the next change of a watched key.
     pub(crate) changed: Option<Changes>,
     /// The connection that delivered the reply.
@@ -93,6 +97,8 @@ struct Execution<'a> {
     /// An earlier attempt may have been executed.
     is_repeat: bool,
     is_resent: bool,
+    /// See [`Reply::replaced`].
+    replaced: Option<Box<Suspended>>,
     has_paused: bool,
 }
 
@@ -126,6 +132,7 @@ impl<'a> Execution<'a> {
             rejected_forms: 0,
             is_repeat: false,
             is_resent: false,
+            replaced: None,
             has_paused: false,
         }
     }
@@ -220,7 +227,7 @@ impl<'a> Execution<'a> {
         }
     }
 
-    fn finish(&self, value: Value, changed: Option<Changes>, connection: Connection) -> Reply {
+    fn finish(self, value: Value, changed: Option<Changes>, connection: Connection) -> Reply {
         let has_unresolved = self.log.has_unresolved();
         // The server has executed the earlier attempts on this connection.
         if has_unresolved && self.command.covers_earlier_attempts(&value) {
@@ -229,6 +236,7 @@ impl<'a> Execution<'a> {
         Reply {
             value,
             maybe_duplicate: self.is_resent || has_unresolved,
+            replaced: self.replaced,
             changed,
             connection,
         }
@@ -259,13 +267,16 @@ impl Client {
         &self,
         route: &Route,
         log: &dyn RequestLog,
-        deadline: Deadline,
+        mut deadline: Deadline,
     ) -> Result<Admitted, StoreError> {
-        let connection = self
-            .router
-            .connection(route, deadline)
-            .await
-            .inspect_err(|_| log.begin_delay())?;
+        let runtime = needs_runtime()?;
+        let connection = if let Some(connection) = self.router.ready(route, &runtime) {
+            connection
+        } else {
+            let opened = self.router.connect(route, deadline, runtime).await;
+            deadline = deadline.with_time_to_reply(deadline.timeout().min(self.response_timeout));
+            opened.inspect_err(|_| log.begin_delay())?
+        };
         let must_wait = |health: &Arc<Health>| {
             health.is_behind(route.priority)
                 || route.priority == Priority::Normal && log.has_been_delayed()
@@ -310,7 +321,7 @@ impl Client {
         log.end_delay();
         Ok(Admitted {
             connection,
-            deadline: deadline.with_time_to_reply(timeout / 3),
+            deadline: deadline.with_time_to_reply(timeout),
             permit,
         })
     }
@@ -548,8 +559,7 @@ impl Client {
         connection: &Connection,
         error: &RedisError,
     ) -> Result<(), StoreError> {
-        // The retry replaces the request, so its reply is no longer needed.
-        drop(call.log.resume());
+        call.replaced = call.log.resume().map(Box::new);
         // An external connection may have a timeout of its own. A connection that was given up is
         // either closed already, or works again when its runtime does.
         let error = if error.is_timeout() {
@@ -566,7 +576,7 @@ impl Client {
         call.is_resent = true;
         call.by = None;
         call.rejected_forms = 0;
-        call.deadline = call.deadline.with_time_to_reply(self.timeout_of(call) / 3);
+        call.deadline = call.deadline.with_time_to_reply(self.timeout_of(call));
         Ok(())
     }
 }

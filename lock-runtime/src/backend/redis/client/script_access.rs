@@ -18,7 +18,6 @@ use crate::types::util::lock;
 /// The script commands that one server accepts.
 #[derive(Default)]
 pub(crate) struct ScriptAccess {
-    is_probed: AtomicBool,
     denies_hash: AtomicBool,
     denies_text: AtomicBool,
     /// The latest rejection.
@@ -35,14 +34,18 @@ impl ScriptAccess {
         }
     }
 
+    /// Returns the command for a script that the server may not have, if there is no second try.
+    pub(crate) fn preferred_for_uncached(&self) -> By {
+        if self.denies(By::Text) {
+            By::Hash
+        } else {
+            By::Text
+        }
+    }
+
     /// Returns `true` if the server has rejected both commands.
     pub(crate) fn is_denied(&self) -> bool {
         self.denies(By::Hash) && self.denies(By::Text)
-    }
-
-    /// Returns `true` unless the server is known to accept both commands.
-    pub(crate) fn needs_probe(&self) -> bool {
-        !self.is_probed.load(Ordering::Relaxed) || self.denies(By::Hash) || self.denies(By::Text)
     }
 
     fn denies(&self, by: By) -> bool {
@@ -80,7 +83,6 @@ impl ScriptAccess {
                     .filter(|error| !(has_loaded && error::is_no_script(error))),
             );
         }
-        self.is_probed.store(true, Ordering::Relaxed);
     }
 
     /// Returns an error if the server has rejected both commands.

@@ -18,16 +18,18 @@ pub(crate) struct Deadline {
     /// By the system clock. `at` uses tokio's clock, which a test may have paused.
     began: std::time::Instant,
     at: Instant,
-    is_extended: bool,
+    /// The value of `at` before any extension.
+    original: Instant,
 }
 
 impl Deadline {
     pub(crate) fn start(within: Duration) -> Self {
+        let at = Instant::now() + within;
         Self {
             within,
             began: std::time::Instant::now(),
-            at: Instant::now() + within,
-            is_extended: false,
+            at,
+            original: at,
         }
     }
 
@@ -47,14 +49,8 @@ impl Deadline {
     /// Returns a deadline that leaves at least `time` from now, but ends at most `time` after the
     /// original one.
     pub(crate) fn with_time_to_reply(self, time: Duration) -> Self {
-        if self.is_extended || Instant::now() + time <= self.at {
-            return self;
-        }
-        Self {
-            at: self.at.min(Instant::now()) + time,
-            is_extended: true,
-            ..self
-        }
+        let at = self.at.max(self.original.min(Instant::now()) + time);
+        Self { at, ..self }
     }
 
     /// Returns the timeout error.
@@ -138,11 +134,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn deadline_is_extended_only_once() {
+    async fn extensions_add_up_to_at_most_the_time_to_reply() {
         let deadline = Deadline::start(WITHIN);
         assert_eq!(deadline.with_time_to_reply(WITHIN / 4).at(), deadline.at());
-        tokio::time::advance(WITHIN).await;
+        tokio::time::advance(WITHIN * 7 / 8).await;
         let extended = deadline.with_time_to_reply(WITHIN / 4);
+        assert_eq!(extended.at(), deadline.at() + WITHIN / 8);
+        tokio::time::advance(WITHIN / 8).await;
+        let extended = extended.with_time_to_reply(WITHIN / 4);
         assert_eq!(extended.at(), deadline.at() + WITHIN / 4);
         tokio::time::advance(WITHIN / 8).await;
         assert_eq!(extended.with_time_to_reply(WITHIN / 4).at(), extended.at());

@@ -3,6 +3,9 @@
 //! A stall leaves a backlog of waiting calls. Sent at once, they would overload the server again,
 //! time out and be sent again. So only one of them is in flight at first, and each prompt reply
 //! makes room for one more. New calls are not paced, because a plain client would send them too.
+//!
+//! Without this pacing and the growing intervals between attempts to connect, managers that renew
+//! leases never recover from a stall in the `availability` benchmark.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

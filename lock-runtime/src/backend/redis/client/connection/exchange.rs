@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::{BoxFuture, Either, join, select};
 use redis::Value;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -63,6 +63,13 @@ pub(crate) struct Suspended {
     /// The request's id in its [`RequestLog`].
     pub(crate) id: usize,
     pub(crate) reply: ReplyReceiver,
+}
+
+impl Suspended {
+    /// Returns the reply if it has arrived and is not an error.
+    pub(crate) fn try_reply(&mut self) -> Option<Value> {
+        self.reply.try_recv().ok()?.ok()
+    }
 }
 
 /// Waits for the reply to a request, and then removes the request from its [`RequestLog`] if its
@@ -159,9 +166,10 @@ impl Drop for Exchange<'_> {
     }
 }
 
-/// Reads the reply in a task, until the connection is closed.
+/// Reads the reply in a task. After the connection is taken out of service, that continues only
+/// while the receiver exists.
 fn forward_owned(health: &Arc<Health>, mut reply: PendingReply, due: Due) -> ReplyReceiver {
-    let (sender, receiver) = oneshot::channel();
+    let (mut sender, receiver) = oneshot::channel();
     // Marked here if possible, so that the caller's next request already finds the connection
     // behind.
     let overdue = (Instant::now() >= due.at).then(|| health.overdue(due.priority));
@@ -178,9 +186,11 @@ fn forward_owned(health: &Arc<Health>, mut reply: PendingReply, due: Due) -> Rep
             };
             (&mut reply).await
         };
-        if let Either::Left((result, _)) = select(pin!(read), pin!(health.closed())).await {
-            sender.send(result).ok();
-        }
+        let result = match select(pin!(read), pin!(join(health.closed(), sender.closed()))).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => return,
+        };
+        sender.send(result).ok();
     });
     receiver
 }

@@ -242,10 +242,10 @@ impl Handshake {
         }
         load.add_command(self.server.preloaded_script.load());
         let probes_at = load.len();
-        if self.server.scripts.needs_probe() {
-            for by in script_access::PROBES {
-                load.add_command(script_access::probe(&NO_OP, by));
-            }
+        // A server that has paused writes does not reply to the probes. So a spare connection cannot
+        // replace one that waits for the same pause.
+        for by in script_access::PROBES {
+            load.add_command(script_access::probe(&NO_OP, by));
         }
         opened.channels = self.channels(&opened.connection, opened.tracking.as_ref(), runtime);
         let began = Instant::now();

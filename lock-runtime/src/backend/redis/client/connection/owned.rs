@@ -33,6 +33,9 @@ pub(crate) struct Owned {
 impl Owned {
     /// Returns how long the connection may deliver nothing before it counts as silent, for a
     /// request with this timeout.
+    ///
+    /// One threshold does not suffice. Three quarters leaves too little time to replace a dead
+    /// connection, and a third keeps opening spare connections to a server that is known to be slow.
     pub(crate) fn patience(&self, timeout: Duration) -> Duration {
         // A connection that is blocked in `WAIT` replies to nothing else.
         let is_slow = self.pipeliner.replication.is_some() || self.health.is_slow();

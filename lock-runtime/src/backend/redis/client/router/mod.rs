@@ -118,8 +118,9 @@ impl Router {
         self.connect(route, deadline, runtime).await
     }
 
-    /// Boxed, so that the state and the code of connecting are not part of every request.
-    fn connect<'a>(
+    /// Opens a connection after [`ready`](Self::ready) has returned none. Boxed, so that the state
+    /// and the code of connecting are not part of every request.
+    pub(crate) fn connect<'a>(
         &'a self,
         route: &'a Route,
         deadline: Deadline,

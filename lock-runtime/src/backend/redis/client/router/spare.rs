@@ -6,7 +6,8 @@
 //!
 //! A new connection costs a server as much as 30 commands. So each server has at most one spare
 //! connection opening at a time, and the attempts become rarer as the silence lasts. An attempt
-//! stays open until the next one is due, so that a stalled server can still reply to it.
+//! stays open until the next one is due, so that a stalled server can still reply to it. With
+//! constant intervals, the handshakes keep an overloaded server from recovering.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
@@ -223,7 +224,8 @@ impl Supervisor {
         let Some(node) = self.node.upgrade() else {
             return;
         };
-        // A firewall that has dropped one connection has probably dropped the others too.
+        // A firewall that has dropped one connection has probably dropped the others too. If each
+        // needed its own spare connection, their requests would time out first.
         let others = if is_unproven {
             Vec::new()
         } else {

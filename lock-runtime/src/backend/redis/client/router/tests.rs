@@ -7,14 +7,12 @@ use crate::backend::queue_entry::QueueEntry;
 use crate::backend::redis::client::config::ConnectSettings;
 use crate::backend::redis::client::connection::handshake::Expected;
 use crate::backend::redis::client::router::node::Endpoint;
+use crate::backend::redis::client::script::{By, NO_OP};
 use crate::backend::redis::tests::{
     MS, UnixServer, WITHIN, error, quick_options as options, target,
 };
 use crate::backend::redis::{LockHooks, RedisBackend};
 use crate::backend::{AcquireOptions, Backend as _, InDoubt, QueueAction};
-
-/// The `EVALSHA` with which the first handshake tests the server.
-const PROBE: usize = 1;
 
 /// Starts a server that rejects commands with this prefix and accepts all others.
 fn refusing(refused: &'static str, error: &'static str) -> UnixServer {
@@ -89,7 +87,8 @@ async fn renewal_reconnects_once_after_readonly() {
     let router = one_server(server.address(), options(ConnectSettings::default()));
     let backend = RedisBackend::new(router, Arc::default(), WITHIN);
     assert!(backend.extend_all(&[&target("a")], WITHIN).await.answers[0].is_err());
-    assert_eq!(server.count("EVALSHA") - PROBE, 2);
+    let probes = server.count(&format!("EVALSHA {}", NO_OP.named(By::Hash).1));
+    assert_eq!(server.count("EVALSHA") - probes, 2);
 }
 
 #[tokio::test(start_paused = true)]
