@@ -30,6 +30,8 @@ pub(crate) struct Uses {
     /// Another attribute may rewrite the function, so that the body outlives the parameters that it
     /// does not mention.
     pub(crate) may_be_rewritten: bool,
+    /// The body may outlive the function's future, because of `on_cancel = finish`.
+    pub(crate) finishes: bool,
 }
 
 impl Uses {
@@ -41,14 +43,14 @@ impl Uses {
     }
 
     /// Returns `true` if the body or the key mentions `name`, which may be `self`.
-    fn mentions(&self, name: &str) -> bool {
+    pub(crate) fn mentions(&self, name: &str) -> bool {
         self.body.contains(name) || self.key.contains(name) && self.is_unreserved(name)
     }
 
     /// Returns `true` for a parameter such as `_guard`, which exists only for its destructor.
     ///
-    /// This is never assumed if another attribute may turn the body into a `'static` future,
-    /// because the parameter's type might hide a borrow.
+    /// This is not assumed if another attribute may turn the body into a `'static` future, because
+    /// the parameter's type might hide a borrow. A body that `finishes` must own it anyway.
     fn is_drop_guard(
         &self,
         Binding {
@@ -57,7 +59,7 @@ impl Uses {
             ..
         }: &Binding,
     ) -> bool {
-        name.starts_with('_') && *may_need_drop && !self.may_be_rewritten
+        name.starts_with('_') && *may_need_drop && (self.finishes || !self.may_be_rewritten)
     }
 
     /// Returns `true` if a `mut` parameter is rebound in the body, where the usual lints apply to

@@ -43,11 +43,12 @@ use proc_macro2::{Delimiter, Group, Ident, Literal, Span, TokenStream, TokenTree
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::{Attribute, Expr, PathSegment};
 
+use crate::borrows;
 use crate::captures::{self, Binding, Mentions, Uses};
 use crate::errors::Errors;
 use crate::function::{Body, Boxed, Function, output_span};
 use crate::key::{self, TemplateKey};
-use crate::options::{DEPRECATED_LEASE, IfEmpty, OnLost, Options, Release, Setter};
+use crate::options::{DEPRECATED_LEASE, IfEmpty, OnCancel, OnLost, Options, Release, Setter};
 use crate::parser::{ForClause, KeySource, Opt};
 use crate::return_hint::ReturnHint;
 use crate::scope::{Scope, check_lease_name};
@@ -72,8 +73,16 @@ fn try_expand(args: TokenStream, item: &TokenStream, errors: &mut Errors) -> Opt
     let function = errors.keep(Function::parse(item.clone()));
     let options = Options::parse(args, errors);
     let function = function?;
-    let expansion = Expansion::new(&options, &function, errors);
-    Some(expansion?.expand(function))
+    let expansion = Expansion::new(&options, &function, errors)?;
+    if expansion.uses.finishes {
+        let in_block = match &function.body {
+            Body::Async { .. } => Mentions::default(),
+            Body::Boxed(boxed) => Mentions::variables_in(boxed.block.stream()),
+        };
+        let is_captured = |name: &str| expansion.uses.mentions(name) || in_block.contains(name);
+        borrows::check(&function.sig, is_captured, errors);
+    }
+    Some(expansion.expand(function))
 }
 
 /// A checked function and its options.
@@ -182,6 +191,7 @@ impl<'a> Expansion<'a> {
                 options: Mentions::variables_in(in_options),
                 reserved: Mentions::variables_in(quote!(#or_else, #consumed)),
                 may_be_rewritten: function.attrs.iter().any(may_rewrite),
+                finishes: options.on_cancel.value() == Some(&OnCancel::Finish),
             },
             keys,
             ttl,
@@ -243,39 +253,25 @@ impl<'a> Expansion<'a> {
     /// Generates the block that acquires the lock, runs `block` and releases the lock.
     fn locked(&self, output: &ReturnHint, captures: &TokenStream, block: &Group) -> TokenStream {
         let Self {
-            import,
-            runtime,
-            options,
-            ..
+            import, options, ..
         } = self;
         let call = self.call();
         let (lease, lease_in_body) = self.lease();
         let hint = output.outside();
         let future = body_future(output, &quote!(#captures #lease_in_body), block);
-        let (future, drive) = match options.on_lost.value() {
-            Some(OnLost::Cancel) => (
-                quote_spanned!(Span::mixed_site()=> ::core::option::Option::Some(#future)),
-                "Cancellable",
-            ),
-            Some(OnLost::Continue) | None => (future, "Plain"),
-        };
+        let (first, last) = output_span(block);
+        let (future, attach, run) = self.attach(future, output, first);
         let release = match options.release.value() {
             Some(Release::Background) => "background",
             Some(Release::Wait) | None => "wait",
         };
-        let [drive, release] = [drive, release].map(|name| Ident::new(name, Span::mixed_site()));
+        let release = Ident::new(release, Span::mixed_site());
         // Clippy warns about an async block that returns a future, but not about an `async fn` that
         // does. An actix-web response, which needs `or_else`, is a future too.
         let allowed = options.returns_future.is_given() || options.or_else.is_given();
         let allowed = allowed
             .then(|| quote_spanned!(Span::mixed_site()=> #[allow(clippy::async_yields_async)]));
-        let success_test = options
-            .hold_after_ok
-            .is_given()
-            .then(|| self.success_test(output));
         let fallback = self.fallback(output);
-        let (first, last) = output_span(block);
-        let receiver = quote_spanned!(Span::mixed_site().located_at(first)=> redis_lock_call);
         let arguments = quote_spanned!(Span::mixed_site()=> &mut redis_lock_slot, #fallback);
         let arguments = group(
             Delimiter::Parenthesis,
@@ -299,12 +295,56 @@ impl<'a> Expansion<'a> {
             let mut redis_lock_slot = ::core::option::Option::None;
             #allowed
             let redis_lock_body = #future;
-            let redis_lock_body = ::core::pin::pin!(redis_lock_body);
+            let redis_lock_body = #attach;
             #[allow(clippy::result_large_err)]
-            let redis_lock_running = #receiver
-                .run(redis_lock_body, #runtime::#drive) #success_test.#release #arguments;
+            let redis_lock_running = #run.#release #arguments;
             #value
         }}
+    }
+
+    /// Generates three expressions: the body, the pinned body, and its `Run`, which is located at
+    /// `span`.
+    fn attach(
+        &self,
+        future: TokenStream,
+        output: &ReturnHint,
+        span: Span,
+    ) -> (TokenStream, TokenStream, TokenStream) {
+        let Self {
+            runtime, options, ..
+        } = self;
+        let mixed = Span::mixed_site();
+        let success_test = options
+            .hold_after_ok
+            .is_given()
+            .then(|| self.success_test(output));
+        if self.uses.finishes {
+            // A body that is not `Send + 'static` is reported at the option.
+            let at_option = mixed.located_at(options.on_cancel.span());
+            let mut runtime = runtime.clone();
+            runtime.set_span(at_option);
+            let new =
+                quote_spanned!(at_option=> #runtime::Finish::new(redis_lock_call, redis_lock_body));
+            let receiver = quote_spanned!(mixed.located_at(span)=> redis_lock_body);
+            return (
+                future,
+                quote_spanned!(mixed=> &mut #new #success_test),
+                quote_spanned!(mixed=> #receiver.run()),
+            );
+        }
+        let (future, drive) = match options.on_lost.value() {
+            Some(OnLost::Cancel) => (
+                quote_spanned!(mixed=> ::core::option::Option::Some(#future)),
+                Ident::new("Cancellable", mixed),
+            ),
+            Some(OnLost::Continue) | None => (future, Ident::new("Plain", mixed)),
+        };
+        let receiver = quote_spanned!(mixed.located_at(span)=> redis_lock_call);
+        (
+            future,
+            quote_spanned!(mixed=> ::core::pin::pin!(redis_lock_body)),
+            quote_spanned!(mixed=> #receiver.run(redis_lock_body, #runtime::#drive) #success_test),
+        )
     }
 
     /// Generates the statement that warns about an output containing unfinished work. It is placed
@@ -409,6 +449,15 @@ impl<'a> Expansion<'a> {
         if options.on_lost.value() == Some(&OnLost::Cancel) {
             setters.extend(quote_spanned!(mixed=> .on_lost(#runtime::OnLost::Cancel)));
         }
+        let mut request = quote_spanned!(mixed=> #runtime::request(redis_lock_site, redis_lock_key, redis_lock_ttl) #setters);
+        if let Some(on_cancel) = options.on_cancel.value() {
+            let on_cancel = match on_cancel {
+                OnCancel::Finish => quote_spanned!(mixed=> Finish),
+                OnCancel::Hold => quote_spanned!(mixed=> Hold),
+                OnCancel::Release => quote_spanned!(mixed=> Release),
+            };
+            request = quote_spanned!(mixed=> #runtime::on_cancel(#request, #runtime::OnCancel::#on_cancel));
+        }
         let manager = if let Some(manager) = options.manager.value() {
             statements.extend(quote_spanned! {mixed=>
                 use #runtime::{AsLockManager as _, KeepManager as _, RejectManager as _, UnwrapManager as _};
@@ -429,7 +478,7 @@ impl<'a> Expansion<'a> {
             #keys
             let redis_lock_ttl: ::core::time::Duration = #ttl;
             #statements
-            #runtime::Call::#new(#runtime::request(redis_lock_site, redis_lock_key, redis_lock_ttl) #setters, #manager)
+            #runtime::Call::#new(#request, #manager)
         }}
     }
 

@@ -11,7 +11,7 @@
 //! scope                         resolves the names in a template against the signature
 //! options template return_hint  parse and check all options; parse a template; give the body its return type
 //! parser placeholder function   parse one option; parse one placeholder; parse the annotated item
-//! unresolved                    adds advice for a name that the compiler will not find
+//! unresolved borrows            add advice for an unknown name; reject borrows with `on_cancel = finish`
 //! captures duration             move parameters into the body; parse durations
 //! errors limits manifest spans
 //! ```
@@ -26,6 +26,7 @@
 //!   user's variables. Their names start with `redis_lock_`, because hygiene does not stop a
 //!   pattern such as `body` from matching a unit struct of that name.
 
+mod borrows;
 mod captures;
 mod duration;
 mod errors;

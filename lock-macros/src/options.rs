@@ -116,6 +116,14 @@ pub(crate) enum OnLost {
     Cancel,
 }
 
+/// `on_cancel = ...`
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnCancel {
+    Finish,
+    Hold,
+    Release,
+}
+
 /// `release = ...`
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Release {

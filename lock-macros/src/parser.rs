@@ -272,7 +272,7 @@ impl OptionParser<'_, '_> {
         ))
     }
 
-    pub(crate) fn word<T: Copy>(&self, words: [(&str, T); 2]) -> syn::Result<T> {
+    pub(crate) fn word<T: Copy, const N: usize>(&self, words: [(&str, T); N]) -> syn::Result<T> {
         self.value(|input| {
             let name = self.name;
             let span = input.span();
@@ -284,12 +284,9 @@ impl OptionParser<'_, '_> {
             let value = words
                 .iter()
                 .find(|(known, _)| word.as_ref().is_some_and(|word| word == known));
-            let [(first, _), (second, _)] = words;
             value.map(|(_, value)| *value).ok_or_else(|| {
-                syn::Error::new(
-                    span,
-                    format!("expected `{name} = {first}` or `{name} = {second}`"),
-                )
+                let choices = words.map(|(word, _)| format!("`{name} = {word}`"));
+                syn::Error::new(span, format!("expected {}", choices.join(" or ")))
             })
         })
     }

@@ -86,3 +86,28 @@ fn or_else_accepts_user_function_named_skip() {
 
     assert_eq!(run_while_held("o", count()), 0);
 }
+
+#[test]
+fn on_cancel_finish_accepts_owned_arguments_and_borrows_that_only_options_use() {
+    struct Shop;
+
+    impl Shop {
+        #[redis_lock(key = "o:<id>", ttl = "30s", manager = locks, lease = lock, on_cancel = finish)]
+        async fn pay(
+            self: Arc<Self>,
+            locks: &LockManager,
+            id: &'static str,
+            format: Box<dyn Fn(&str) -> String + Send>,
+        ) -> Outcome<impl std::fmt::Display + use<>> {
+            drop(self);
+            Ok(format(lock.key()))
+        }
+    }
+
+    let key = run(async {
+        let locks = LockManager::current().unwrap();
+        let receipt = Arc::new(Shop).pay(&locks, "1", Box::new(str::to_owned));
+        receipt.await.unwrap().to_string()
+    });
+    assert!(key.ends_with("o:1"), "{key}");
+}

@@ -29,6 +29,7 @@ macro_rules! sources {
 }
 
 sources! {
+    borrows = "../../lock-macros/src/borrows.rs";
     captures = "../../lock-macros/src/captures.rs";
     duration = "../../lock-macros/src/duration.rs";
     errors = "../../lock-macros/src/errors.rs";

@@ -27,6 +27,7 @@ mod managed;
 mod many_waiters;
 mod multi_key;
 mod native_release;
+mod on_cancel;
 mod ownership;
 mod pools;
 mod proxies;

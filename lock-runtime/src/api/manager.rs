@@ -122,7 +122,7 @@ impl LockManager {
     /// ```
     /// use lock_runtime::{LockError, LockManager, redis_lock};
     ///
-    /// #[redis_lock(key = "order:<order_id>", ttl = "30s")]
+    /// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish)]
     /// async fn pay_order(order_id: u64) -> Result<u64, LockError> {
     ///     Ok(order_id)
     /// }
@@ -157,7 +157,7 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() {
-    /// // After the service has stopped accepting requests:
+    /// // After the server has stopped:
     /// if let Some(locks) = LockManager::current() {
     ///     drop(locks.shutdown(Duration::from_secs(5)).await);
     /// }

@@ -13,11 +13,13 @@ use crate::types::lease::Stage;
 use crate::types::options::bounded;
 
 impl LockManager {
-    /// Shuts the manager down gracefully. Call this before the process exits.
+    /// Shuts the manager down gracefully. Call this after the server has stopped, before the
+    /// process exits. An earlier call fails the requests that still need a lock.
     ///
     /// - New calls and waiting calls fail immediately with
     ///   [`Unavailable`](crate::LockErrorKind::Unavailable), caused by
-    ///   [`ShutDown`](crate::StoreErrorKind::ShutDown).
+    ///   [`ShutDown`](crate::StoreErrorKind::ShutDown). Only a body with `on_cancel = finish` can
+    ///   still acquire locks, so that it reaches its end even if its client has left.
     /// - Running functions continue, and can renew and release their locks. This method waits for
     ///   them to finish and for all guards to be dropped, including the guards of tasks that were
     ///   just aborted.
@@ -25,8 +27,9 @@ impl LockManager {
     ///   `release = background`, and for the cleanup of acquisitions whose outcome is unknown.
     ///
     /// After `Ok`, this manager has no keys left in Redis except those retained by `hold_at_least`
-    /// or `hold_after_ok`. Drop your own guards first, or this method waits for them until
-    /// `timeout`.
+    /// or `hold_after_ok`, and those left to expire by `on_cancel = hold` or
+    /// [`detach`](crate::LockGuard::detach). Drop your own guards first, or this method waits for
+    /// them until `timeout`.
     ///
     /// # Errors
     ///

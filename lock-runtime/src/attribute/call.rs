@@ -8,8 +8,9 @@
 //! ```
 //!
 //! The body is polled only in `Running` and `Unlocked`. Dropping a call in any phase abandons its
-//! acquisition or releases its lock in the background. The owner must therefore declare the call
-//! before the body, so that a panic or a cancellation drops the body while the lock is still held.
+//! acquisition or, unless `on_cancel` keeps it, releases its lock in the background. The owner must
+//! therefore declare the call before the body, so that a panic or a cancellation drops the body
+//! while the lock is still held.
 //!
 //! The state machine is not generic over the body, because generic code is compiled once for each
 //! annotated function.
@@ -43,6 +44,16 @@ struct State {
     hold_after_ok: Option<Duration>,
     on_lost: OnLost,
     phase: Phase,
+    /// The body has returned `Pending`, and has not ended since. Dropping the call cancels it.
+    is_suspended: bool,
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        if let (true, Phase::Running(running)) = (self.is_suspended, &self.phase) {
+            running.span.within(|| running.frame.on_cancel());
+        }
+    }
 }
 
 enum Phase {
@@ -77,6 +88,7 @@ impl Call {
             hold_after_ok: options.hold_after_ok,
             on_lost: options.on_lost,
             phase,
+            is_suspended: false,
         }))
     }
 
@@ -93,14 +105,19 @@ impl Call {
     /// Starts a call that runs its body without a lock.
     #[must_use]
     pub fn unlocked(site: &CallSite) -> Self {
-        let on_lost = OnLost::Continue;
-        let phase = Phase::Unlocked;
         Self(Box::new(State {
             site: *site,
             hold_after_ok: None,
-            on_lost,
-            phase,
+            on_lost: OnLost::Continue,
+            phase: Phase::Unlocked,
+            is_suspended: false,
         }))
+    }
+
+    /// Takes over the call if its body has started and has not ended.
+    pub(super) fn take_if_suspended(&mut self) -> Option<Self> {
+        let site = self.0.site;
+        (self.0.is_suspended).then(|| std::mem::replace(self, Self::unlocked(&site)))
     }
 
     /// Returns the value that the option `lease` binds. A call without a lock gets a placeholder.
@@ -121,7 +138,19 @@ impl Call {
         cx: &mut Context<'_>,
         body: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>,
     ) -> Poll<Result<(), LockError>> {
-        let State { phase, on_lost, .. } = &mut *self.0;
+        let State {
+            phase,
+            on_lost,
+            is_suspended,
+            ..
+        } = &mut *self.0;
+        let mut body = |cx: &mut Context<'_>| {
+            // Cleared first, because a body that panics has ended.
+            *is_suspended = false;
+            let polled = body(cx);
+            *is_suspended = polled.is_pending();
+            polled
+        };
         loop {
             match phase {
                 Phase::Unlocked => return body(cx).map(Ok),
@@ -179,6 +208,7 @@ impl Call {
 
     /// Ends a call that has failed. A body that has started is dropped before the lock is released.
     pub(super) fn abort(&mut self, drop_body: &mut dyn FnMut()) {
+        self.0.is_suspended = false;
         if let Phase::Running(Running { frame, span, .. }) = &self.0.phase {
             span.within(drop_body);
             let lease = frame.lease();
@@ -237,7 +267,7 @@ impl PendingCall {
             let context = reentrancy::error_context();
             SyncFuture::new(async move {
                 let guard = acquire(&manager, &call).await.map_err(context)?;
-                Ok(Arc::new(Frame::outermost(guard)))
+                Ok(Arc::new(Frame::outermost(guard, call.options.on_cancel)))
             })
         };
         Ok(Self {

@@ -4,6 +4,7 @@
 //! are not covered by semantic versioning.
 
 mod call;
+mod finish;
 mod manager;
 mod output;
 mod run;
@@ -13,6 +14,7 @@ mod tests;
 use std::time::Duration;
 
 pub use call::Call;
+pub use finish::{Finish, UnlessBodyIsSendWriteOnCancelHold};
 pub use manager::{AsLockManager, Candidate, KeepManager, RejectManager, UnwrapManager};
 pub use output::{AllowImmediate, AllowOther, WarnUnfinished, output_of};
 pub use run::{
@@ -23,6 +25,7 @@ use crate::api::request::LockRequest;
 pub use crate::types::call_site::CallSite as Site;
 use crate::types::error::LockError;
 pub use crate::types::key::{Key, KeySet as Keys};
+pub use crate::types::options::OnCancel;
 
 /// Skips the work when the lock is busy. Use it as `or_else = lock_runtime::skip`.
 ///
@@ -60,6 +63,13 @@ pub fn skip<T: Default, E: From<LockError>>(error: LockError) -> Result<T, E> {
 /// Creates the request of an annotated function. Its manager is chosen by [`Call::new`].
 pub fn request(site: &'static Site, keys: impl Into<Keys>, ttl: Duration) -> LockRequest {
     LockRequest::new(None, *site, keys.into(), ttl)
+}
+
+/// Applies the option `on_cancel`. It is not a method, because only the attribute can keep a body
+/// running.
+pub fn on_cancel(mut request: LockRequest, on_cancel: OnCancel) -> LockRequest {
+    request.options.on_cancel = Some(on_cancel);
+    request
 }
 
 /// Requires the function's return type to be `R`, the output of `skip`, and carries the advice if

@@ -55,7 +55,9 @@ impl LockRequest {
     /// # Cancel safety
     ///
     /// If the returned future is dropped or `body` panics, `body` is dropped first and the lock is
-    /// then released in the background.
+    /// then released in the background. A request that `body` has sent, or a `spawn_blocking` task
+    /// that it awaits, continues without the lock. Where the caller can be dropped, as in a web
+    /// handler, pass the returned future to `tokio::spawn` and await the task.
     ///
     /// # Examples
     ///
@@ -116,8 +118,7 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped or `body` panics, `body` is dropped first and the lock is
-    /// then released in the background.
+    /// The same as for [`run`](Self::run).
     ///
     /// # Examples
     ///
@@ -201,7 +202,7 @@ impl<F: Future> Drive<Option<F>> for Cancellable {
 pub struct Run<'a, B, T, D> {
     call: &'a mut Call,
     body: Pin<&'a mut B>,
-    succeeded: Option<fn(&T) -> bool>,
+    pub(super) succeeded: Option<fn(&T) -> bool>,
     drive: PhantomData<fn(D)>,
 }
 
@@ -262,7 +263,7 @@ impl<'a, B, T, D: Drive<B, Output = T>> Run<'a, B, T, D> {
     }
 
     /// Polls the call until the body has returned, and stores its output in `output`.
-    fn poll_body(
+    pub(super) fn poll_body(
         &mut self,
         output: &mut Option<T>,
         cx: &mut Context<'_>,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::lock::catch_panic;
 use crate::lock::lease::{Lease, LeaseRef};
@@ -12,6 +13,10 @@ use crate::lock::release::{Release, ReleaseOutcome};
 /// Dropping the guard stops renewal and releases the lock in the background. It does not block, and
 /// it works with or without a runtime. Call [`release`](Self::release) to wait for the outcome
 /// instead.
+///
+/// A cancelled future drops its guard too, although a request that it has sent may still be
+/// executed. Where the caller can be cancelled, as in a web handler, acquire and use the guard
+/// inside `tokio::spawn`.
 ///
 /// The guard dereferences to [`Lease`], which provides the key, the token and the remaining time.
 ///
@@ -36,6 +41,8 @@ pub struct LockGuard {
     release: Option<Box<Release>>,
     lease: Lease,
     pub(super) held: LeaseRef,
+    /// A body with `on_cancel = hold` was dropped under this lease, and its work may continue.
+    pub(super) is_abandoned: AtomicBool,
 }
 
 impl LockGuard {
@@ -44,6 +51,20 @@ impl LockGuard {
             lease,
             held: release.lease.clone(),
             release: Some(release),
+            is_abandoned: false.into(),
+        }
+    }
+
+    /// Detaches an abandoned lock, unless its release would retain the keys for longer.
+    fn detach_if_abandoned(&mut self) {
+        let lease = &self.held;
+        if self.is_abandoned.load(Ordering::Acquire)
+            && !lease.is_retained_past_expiry()
+            && self.release.take().is_some()
+            && lease.is_lost()
+        {
+            // No release will find out.
+            lease.manager.report_loss(lease, lease.loss());
         }
     }
 
@@ -60,6 +81,7 @@ impl LockGuard {
     /// If the future is dropped before the reply arrives, the release is completed in the
     /// background.
     pub async fn release(mut self) -> ReleaseOutcome {
+        self.detach_if_abandoned();
         let Some(release) = &mut self.release else {
             return ReleaseOutcome::Unknown;
         };
@@ -114,6 +136,7 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        self.detach_if_abandoned();
         if let Some(release) = self.release.take() {
             release.send_in_background();
         }

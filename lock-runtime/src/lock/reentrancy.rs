@@ -29,7 +29,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -44,7 +44,7 @@ use crate::lock::renew::Renewal;
 use crate::observe;
 use crate::types::error::{LockError, LockName};
 use crate::types::holder::Holder;
-use crate::types::options::Mode;
+use crate::types::options::{Mode, OnCancel};
 use crate::types::request::Request;
 use crate::types::retention::WorkScope;
 use crate::types::util::lock;
@@ -142,6 +142,41 @@ pub(crate) fn check_lock_order(manager: &Arc<ManagerInner>, request: &Request) {
     }
 }
 
+/// Returns `true` inside a body with `on_cancel = finish` whose manager satisfies `is_manager`.
+pub(super) fn is_in_finishing_body(is_manager: impl Fn(&ManagerInner) -> bool) -> bool {
+    let mut is_inside = false;
+    for_each_frame(|frame| {
+        is_inside |=
+            frame.on_cancel == Some(OnCancel::Finish) && is_manager(&frame.lease().manager);
+    });
+    is_inside
+}
+
+/// The frames of the locked calls around a body, outermost first. Their locks stay held until this
+/// value is dropped, so a body that continues in another task loses none of them.
+pub(crate) struct Callers(Vec<Arc<Frame>>);
+
+type Poller<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + 'a;
+
+impl Callers {
+    pub(crate) fn current() -> Self {
+        let mut frames = Vec::new();
+        for_each_frame(|frame| frames.push(Arc::clone(frame)));
+        Self(frames)
+    }
+
+    /// Runs `poll` with the frames on the stack.
+    pub(crate) fn enter(&self, cx: &mut Context<'_>, poll: &mut Poller<'_>) -> Poll<()> {
+        fn enter(frames: &[Arc<Frame>], cx: &mut Context<'_>, poll: &mut Poller<'_>) -> Poll<()> {
+            match frames {
+                [] => poll(cx),
+                [frame, rest @ ..] => frame.enter(cx.waker(), || enter(rest, cx, poll)),
+            }
+        }
+        enter(&self.0, cx, poll)
+    }
+}
+
 /// One call's hold on a lease. The fields are dropped in order, so renewal and work end before the
 /// lock can be released and before the next nested call starts.
 pub(crate) struct Frame {
@@ -154,11 +189,12 @@ pub(crate) struct Frame {
     join_lock: OnceLock<Arc<JoinLock>>,
     /// Set for a nested call: its hold on the parent's join lock.
     permit: Option<Arc<JoinPermit>>,
+    on_cancel: Option<OnCancel>,
 }
 
 impl Frame {
     /// Creates the frame of the call that acquired the lock.
-    pub(crate) fn outermost(guard: LockGuard) -> Self {
+    pub(crate) fn outermost(guard: LockGuard, on_cancel: Option<OnCancel>) -> Self {
         let guard = GuardRef {
             lease: guard.held.clone(),
             guard: Some(Arc::new(guard)),
@@ -169,6 +205,7 @@ impl Frame {
             guard,
             join_lock: OnceLock::new(),
             permit: None,
+            on_cancel,
         }
     }
 
@@ -209,6 +246,21 @@ impl Frame {
                 .on_nested_success(&work.request, &work.part, retention);
         } else {
             lease.retention().on_success(lease.now() + retention);
+        }
+    }
+
+    /// Applies `on_cancel` after the body was dropped midway.
+    pub(crate) fn on_cancel(&self) {
+        match (self.on_cancel, &self.guard.guard) {
+            // A body with `finish` is only dropped if there is no runtime to run it.
+            (Some(OnCancel::Hold | OnCancel::Finish), Some(guard)) => {
+                guard.is_abandoned.store(true, Ordering::Release);
+            }
+            // A nested call leaves the lock to its caller, and `run` has no such option.
+            (None, _) if self.permit.is_none() && self.lease().site.has_template() => {
+                observe::body_cancelled(self.lease());
+            }
+            _ => {}
         }
     }
 
@@ -331,6 +383,7 @@ impl Parent {
             guard,
             join_lock: OnceLock::new(),
             permit,
+            on_cancel: options.on_cancel,
         };
         let joined_at = lease.now();
         let runs_once = options.hold_after_ok.is_some();

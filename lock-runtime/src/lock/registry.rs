@@ -9,6 +9,7 @@ use std::task::Poll;
 use slab::Slab;
 use tokio::time::Instant;
 
+use super::reentrancy::is_in_finishing_body;
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::lease::{LeaseState, Stage};
 use crate::types::request::{LockSpec, Request};
@@ -59,7 +60,7 @@ impl Registry {
     /// accepts cleanups.
     pub(crate) fn insert(self: &Arc<Self>, activity: Activity) -> Result<Entry, StoreError> {
         let mut entries = lock(&self.entries);
-        if self.is_closed() && matches!(activity, Activity::Call(_)) {
+        if self.rejects_caller() && matches!(activity, Activity::Call(_)) {
             return Err(shut_down());
         }
         Ok(Entry {
@@ -80,8 +81,15 @@ impl Registry {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Polls `future` until it completes or the registry is closed. The caller pins it, so that it
-    /// is not stored twice.
+    /// A body with `on_cancel = finish` may need more locks to reach its end. Its own entry keeps
+    /// the shutdown waiting meanwhile.
+    fn rejects_caller(&self) -> bool {
+        self.is_closed()
+            && !is_in_finishing_body(|manager| std::ptr::eq(Arc::as_ptr(&manager.registry), self))
+    }
+
+    /// Polls `future` until it completes or the registry rejects its caller. The caller pins it, so
+    /// that it is not stored twice.
     pub(super) async fn unless_closed<F: Future>(
         &self,
         mut future: Pin<&mut F>,
@@ -90,12 +98,14 @@ impl Registry {
         poll_fn(|cx| {
             // Checked first, so that a waiter does not acquire a lock after the shutdown has
             // started.
-            if self.is_closed() {
+            if self.rejects_caller() {
                 Poll::Ready(Err(shut_down()))
             } else if let Poll::Ready(output) = future.as_mut().poll(cx) {
                 Poll::Ready(Ok(output))
+            } else if closed.as_mut().poll(cx).is_ready() && self.rejects_caller() {
+                Poll::Ready(Err(shut_down()))
             } else {
-                closed.as_mut().poll(cx).map(|()| Err(shut_down()))
+                Poll::Pending
             }
         })
         .await

@@ -27,6 +27,15 @@ impl LogLimiter {
         Self(Mutex::new(BTreeMap::new()))
     }
 
+    /// Returns `true` for the first occurrence only.
+    pub(super) fn is_first(&self, site: SiteId, outcome: &'static str) -> bool {
+        let event = LastEvent {
+            at: Instant::now(),
+            suppressed: 0,
+        };
+        lock(&self.0).insert((site, outcome), event).is_none()
+    }
+
     /// Counts an occurrence. If it should be logged, returns the number of occurrences suppressed
     /// since the last event.
     pub(super) fn count(&self, site: SiteId, outcome: &'static str, now: Instant) -> Option<u64> {

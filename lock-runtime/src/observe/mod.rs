@@ -146,6 +146,22 @@ pub(crate) fn lost(lease: &LeaseState) {
     guarded(|| metrics::lost(lease, outcome));
 }
 
+/// Warns, once for each function, that a body without `on_cancel` was dropped midway.
+pub(crate) fn body_cancelled(lease: &LeaseState) {
+    let outcome = "body_cancelled";
+    if USAGE_ERRORS.is_first(lease.site.id(), outcome) {
+        event!(
+            warn,
+            lease,
+            held_ms = millis_floor(lease.held_for()),
+            outcome,
+            "call was cancelled while its body was running, so the next holder can overlap a request or task that the \
+             body has started: write `on_cancel = finish` to complete the body, `on_cancel = hold` to keep the lock \
+             until it expires, or `on_cancel = release` if that is safe. This is logged once for each function"
+        );
+    }
+}
+
 /// Logs the first of consecutive renewal failures. `leases` is the number of affected leases,
 /// including `lease`.
 pub(crate) fn not_renewed_yet(lease: &LeaseState, leases: usize, error: &StoreError) {
@@ -327,14 +343,14 @@ impl<'a> From<&'a Result<Released, StoreError>> for ReleaseReport<'a> {
                 found: Some(other.as_deref().unwrap_or("(not a string)")),
                 ..report(
                     "held_by_other",
-                    "lock was no longer held at release: another holder has acquired it and is not affected",
+                    "lock was no longer held at release: another holder has acquired it, so two bodies may have run at once",
                 )
             },
             Ok(Released::Unclear(other)) => Self {
                 found: other.as_deref(),
                 ..report(
                     "unknown",
-                    "unknown whether the lock was held until release: a retried request may have been executed twice",
+                    "unknown whether the lock was held until release: the release was retried, and its first attempt may have deleted the key",
                 )
             },
             Err(error) => Self {

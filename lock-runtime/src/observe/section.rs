@@ -39,6 +39,15 @@ impl Section {
                 outcome = Empty,
             )
         });
+        Self::of(span, || token.shared())
+    }
+
+    /// Returns the application's current span, for a body that may continue in another task.
+    pub(crate) fn current() -> Self {
+        Self::of(try_guarded(Span::current), Arc::default)
+    }
+
+    fn of(span: Option<Span>, token: impl FnOnce() -> Arc<str>) -> Self {
         // With tracing's `log` feature, even a disabled span logs each step. The events already
         // cover those steps.
         let span = span.filter(|span| !span.is_disabled());
@@ -46,7 +55,7 @@ impl Section {
             Box::new(OpenSpan {
                 span,
                 since: Instant::now(),
-                recorded: token.shared(),
+                recorded: token(),
             })
         }))
     }

@@ -391,6 +391,12 @@ impl LeaseState {
             .map_or(Duration::ZERO, |until| until.left_at(self.now()))
     }
 
+    /// Returns `true` if a release would now retain the keys for longer than the lease lasts.
+    pub(crate) fn is_retained_past_expiry(&self) -> bool {
+        self.retention().on_release();
+        self.retained_for() > self.expired_by().left_at(self.now())
+    }
+
     /// Returns `true` if the lease was released with a retention. Until the release, nothing may
     /// shorten the expiry of its keys.
     pub(crate) fn is_retained(&self) -> bool {

@@ -19,6 +19,8 @@ pub(crate) struct LockOptions {
     /// Retains the keys for this long after the body succeeds.
     pub(crate) hold_after_ok: Option<Duration>,
     pub(crate) on_lost: OnLost,
+    /// `None` releases the lock, and warns about an annotated function.
+    pub(crate) on_cancel: Option<OnCancel>,
     /// Both `shared` and `permits` were set, which is an error.
     has_two_modes: bool,
 }
@@ -34,6 +36,17 @@ pub enum OnLost {
     /// The body is dropped at its next `.await`, and the call fails with
     /// [`Lost`](crate::LockErrorKind::Lost).
     Cancel,
+}
+
+/// What happens when a call is dropped after its body has started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnCancel {
+    /// The body continues in a spawned task.
+    Finish,
+    /// The body is dropped, and the keys are left to expire.
+    Hold,
+    /// The body is dropped, and the lock is released.
+    Release,
 }
 
 /// How many callers may hold a key concurrently.
