@@ -746,7 +746,8 @@ mod messages {
             error.to_string(),
             "lock \"order:7\" (template \"order:<id>\", function lock::errors::messages::pay) was requested, but no lock \
              manager is installed: call `lock_runtime::set_global_manager(lock_runtime::LockManager::connect(\
-             \"redis://…\").await?)?` once at startup, or pass one with `manager = …`"
+             \"redis://…\").await?)?` once at startup, or pass one with `manager = …`. In a unit test, run the call \
+             inside `LockManager::in_memory().scope(…)`"
         );
     }
 

@@ -249,6 +249,7 @@ impl LockRequest {
         };
         let request = manager
             .request(site, keys, ttl, tag.as_deref(), options)
+            .map_err(|error| reentrancy::error_context()(error))
             .inspect_err(observe::refused)?;
         Ok((manager, request))
     }

@@ -26,7 +26,7 @@ use crate::types::error::LockError;
 /// use lock_runtime::{actix::refuse, redis_lock};
 ///
 /// #[post("/orders/{order_id}/pay")]
-/// #[redis_lock(key = "order:<order_id>", ttl = "30s", or_else = refuse)]
+/// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish, or_else = refuse)]
 /// async fn pay(order_id: web::Path<u64>) -> HttpResponse {
 ///     HttpResponse::Ok().body(format!("paid {order_id}"))
 /// }

@@ -19,7 +19,7 @@ use crate::types::error::LockError;
 /// use axum::{extract::Path, http::StatusCode};
 /// use lock_runtime::{axum::refuse, redis_lock};
 ///
-/// #[redis_lock(key = "order:<order_id>", ttl = "30s", or_else = refuse)]
+/// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish, or_else = refuse)]
 /// async fn pay(Path(order_id): Path<u64>) -> Result<String, StatusCode> {
 ///     Ok(format!("paid {order_id}"))
 /// }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use crate::types::error::{LockError, LockErrorKind};
+use crate::types::holder::Holder;
+use crate::types::key::KeyFault;
 
 /// The meaning of an error to a remote client, which determines whether it may retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorCategory {
-    /// Another call holds the lock, so the client may retry. Holds the lease's remaining time, if
-    /// it should be reported.
+    /// Another call holds the lock, so the client may retry. Holds the remaining time of a
+    /// retained key. A running holder usually releases its lock long before the lease expires.
     InProgress(Option<Duration>),
     /// The work has succeeded and its key is retained. A later retry would repeat the work.
     Done,
@@ -16,6 +18,8 @@ pub(crate) enum ErrorCategory {
     PartlyDone,
     /// Redis is unavailable and no work has started, so the client may retry.
     Unavailable,
+    /// A value from the request cannot be part of a key, and no work has started.
+    BadRequest,
     /// A usage error, a lost lease, or an outage after the work started. Part of the work may have
     /// been done, so clients and proxies must not retry automatically.
     Failed,
@@ -30,11 +34,22 @@ impl ErrorCategory {
         match error.kind() {
             LockErrorKind::Busy if error.is_partly_done() => Self::PartlyDone,
             LockErrorKind::Busy if error.is_done() => Self::Done,
-            // If the client waited for the whole lease, the holder could finish and its retained
-            // key could expire in the meantime. The retry would then repeat the work.
-            LockErrorKind::Busy if error.is_for_once() => Self::InProgress(None),
-            LockErrorKind::Busy => Self::InProgress(error.retry_after()),
-            LockErrorKind::Unavailable if error.held().is_none() => Self::Unavailable,
+            LockErrorKind::Busy if error.holder().is_some_and(Holder::is_kept) => {
+                Self::InProgress(error.retry_after())
+            }
+            LockErrorKind::Busy => Self::InProgress(None),
+            _ if error.held().is_some() => Self::Failed,
+            LockErrorKind::Unavailable => Self::Unavailable,
+            LockErrorKind::InvalidKey => match error.key_fault() {
+                Some(
+                    KeyFault::EmptyPlaceholder(_)
+                    | KeyFault::Empty
+                    | KeyFault::TooLong
+                    | KeyFault::NoKeys
+                    | KeyFault::TooManyKeys,
+                ) => Self::BadRequest,
+                _ => Self::Failed,
+            },
             _ => Self::Failed,
         }
     }
@@ -45,6 +60,7 @@ impl ErrorCategory {
         match self {
             Self::InProgress(_) | Self::Done | Self::PartlyDone => (409, "Conflict"),
             Self::Unavailable => (503, "Service Unavailable"),
+            Self::BadRequest => (400, "Bad Request"),
             Self::Failed => (500, "Internal Server Error"),
         }
     }
@@ -57,6 +73,7 @@ impl ErrorCategory {
             Self::Done => ::tonic::Code::AlreadyExists,
             Self::PartlyDone => ::tonic::Code::FailedPrecondition,
             Self::Unavailable => ::tonic::Code::Unavailable,
+            Self::BadRequest => ::tonic::Code::InvalidArgument,
             Self::Failed => ::tonic::Code::Internal,
         }
     }
@@ -69,7 +86,7 @@ impl ErrorCategory {
                 Some(left.as_secs() + u64::from(left.subsec_nanos() > 0))
             }
             Self::InProgress(None) | Self::Unavailable => Some(DEFAULT_RETRY_AFTER),
-            Self::Done | Self::PartlyDone | Self::Failed => None,
+            Self::Done | Self::PartlyDone | Self::BadRequest | Self::Failed => None,
         }
     }
 
@@ -84,6 +101,7 @@ impl ErrorCategory {
                 "The resource is locked, and part of the operation may already have been completed."
             }
             Self::Unavailable => "The service is temporarily unavailable. Try again later.",
+            Self::BadRequest => "An identifier or list in the request is empty or too long.",
             Self::Failed => "The service failed to complete the operation.",
         }
     }
@@ -93,7 +111,7 @@ impl ErrorCategory {
 mod tests {
     use super::*;
 
-    /// A client that retries after this time must not arrive before the lease has expired.
+    /// A client that retries after this time must not arrive before the key has expired.
     #[test]
     fn seconds_are_rounded_up() {
         for (millis, seconds) in [(0, 0), (1, 1), (1_500, 2), (2_000, 2)] {

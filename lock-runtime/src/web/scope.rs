@@ -29,7 +29,7 @@ impl LockManager {
     /// use axum::{Router, extract::Path, routing::post};
     /// use lock_runtime::{LockError, LockManager, redis_lock};
     ///
-    /// #[redis_lock(key = "order:<order_id>", ttl = "30s")]
+    /// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish)]
     /// async fn pay(Path(order_id): Path<u64>) -> Result<String, LockError> {
     ///     Ok(format!("paid {order_id}"))
     /// }

@@ -52,8 +52,6 @@ fn assert_problems(responses: &[hyper::Response<String>; 3]) {
     let [busy, unavailable, usage_error] = responses
         .each_ref()
         .map(|response| header(response, "retry-after").map(|seconds| seconds.parse().unwrap()));
-    // `Retry-After` is 1 s for the busy lock, because a call without the `wait` option does not
-    // learn when the lock expires.
     assert_eq!(
         (busy, unavailable, usage_error),
         (Some(1_u64), Some(1), None)
@@ -233,33 +231,62 @@ fn response_for_completed_work_has_no_retry_after_header() {
     );
 }
 
-/// `Retry-After` must be short. If it told the client to wait until the holder's lease expires, the
-/// retry could arrive after `hold_after_ok` has elapsed, and run the work twice (guarantee 4).
+/// A holder usually releases its lock long before the lease expires. With `hold_after_ok`, a client
+/// that waited for the whole lease could even miss the retained key and run the work twice.
 #[tokio::test]
-async fn busy_hold_after_ok_lock_gets_a_one_second_retry_after() {
+async fn retry_after_is_one_second_unless_the_key_is_retained() {
     #[redis_lock(key = "order:<id>", ttl = "30s", hold_after_ok = "10s")]
     async fn pay(id: u64) -> Result<(), LockError> {
         Ok(())
     }
-    #[redis_lock(key = "order:<id>", ttl = "30s", hold_at_least = "10s")]
+    #[redis_lock(key = "order:<id>", ttl = "10m", hold_at_least = "5m")]
     async fn refresh(id: u64) -> Result<(), LockError> {
         Ok(())
     }
     let locks = LockManager::in_memory();
-    locks
-        .faults()
-        .unwrap()
-        .give_to("order:7", "another process", TTL);
+    let _held = locks.lock("order:7", TTL).await.unwrap();
     let seconds = |outcome: Result<(), LockError>| {
         lock_runtime::Problem::from(outcome.unwrap_err())
             .retry_after()
             .expect("the response should allow a retry")
     };
     assert_eq!(seconds(locks.scope(pay(7)).await), 1);
-    assert!(
-        seconds(locks.scope(refresh(7)).await) > 60,
-        "Retry-After should reflect the lock's expiry"
-    );
+    assert_eq!(seconds(locks.scope(refresh(7)).await), 1);
+    locks.scope(refresh(8)).await.unwrap();
+    let retained = seconds(locks.scope(refresh(8)).await);
+    assert!((200..=300).contains(&retained), "{retained}");
+}
+
+#[tokio::test]
+async fn invalid_value_in_a_key_is_a_client_error_unless_a_locked_body_has_started() {
+    #[redis_lock(key = "stock:<sku>", for sku in skus, ttl = "30s")]
+    async fn reserve(skus: &[String]) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[redis_lock(key = "order:1", ttl = "30s")]
+    async fn pay(skus: &[String]) -> Result<(), LockError> {
+        reserve(skus).await
+    }
+    let statuses = |error: LockError| {
+        let http = lock_runtime::Problem::from(error.clone()).status();
+        (http, tonic::Status::from(error).code())
+    };
+    let locks = LockManager::in_memory();
+    for cart in [
+        vec![],
+        vec![" ".to_owned()],
+        vec!["x".repeat(2_000)],
+        (0..2_000).map(|sku| sku.to_string()).collect(),
+    ] {
+        let error = locks.scope(reserve(&cart)).await.unwrap_err();
+        assert_eq!(statuses(error), (400, tonic::Code::InvalidArgument));
+        let error = locks.scope(pay(&cart)).await.unwrap_err();
+        assert_eq!(statuses(error), (500, tonic::Code::Internal));
+    }
+    // No other value from the client would help.
+    let unordered = LockError::builder(lock_runtime::LockErrorKind::InvalidKey)
+        .key_fault(lock_runtime::KeyFault::Unordered("cart"));
+    assert_eq!(statuses(unordered.build()).0, 500);
 }
 
 /// Clients and proxies that retry automatically must not retry a request whose body has started.

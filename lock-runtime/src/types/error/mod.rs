@@ -130,8 +130,8 @@ pub enum LockErrorKind {
     /// - has no fencing token although the nested call is `fenced`;
     /// - covers more keys than a nested call with `hold_after_ok`.
     ///
-    /// It also happens when another nested call is using the lease and has not been polled for one
-    /// ttl.
+    /// It also happens when another nested call is using the lease and has not been polled for 1 to
+    /// 1.5 ttls.
     Reentrant,
     /// No [`LockManager`](crate::LockManager) was passed with `manager = …`, is in scope or is
     /// installed globally.
@@ -230,7 +230,9 @@ impl LockError {
 
     /// Records that the call came from a locked body, which may have done part of its work.
     pub(crate) fn in_body(mut self, held: Duration) -> Self {
-        if let (LockErrorKind::Busy | LockErrorKind::Unavailable, Some(details)) =
+        use LockErrorKind::{Busy, InvalidKey, Unavailable};
+
+        if let (Busy | Unavailable | InvalidKey, Some(details)) =
             (self.kind(), Arc::get_mut(&mut self.0))
         {
             details.held.get_or_insert(held);
@@ -368,8 +370,9 @@ impl LockError {
     ///
     /// It is set for [`Lost`](LockErrorKind::Lost) errors, and for an
     /// [`Unavailable`](LockErrorKind::Unavailable) error from
-    /// [`Lease::extend`](crate::Lease::extend). It is also set when a nested call fails to acquire
-    /// its lock, and is then measured from the acquisition of the outermost lock.
+    /// [`Lease::extend`](crate::Lease::extend). It is also set when a nested call fails with
+    /// `Busy`, `Unavailable` or `InvalidKey`, and is then measured from the acquisition of the
+    /// outermost lock.
     #[must_use]
     pub fn held(&self) -> Option<Duration> {
         self.0.held
@@ -423,13 +426,6 @@ impl LockError {
         let is_kept = self.0.retained == RetainedKey::PartlyDone
             && self.holder().is_some_and(Holder::is_kept);
         self.0.held.is_some() || is_kept
-    }
-
-    /// Returns `true` if the call has `hold_after_ok`, which means that its work must not be
-    /// repeated.
-    #[cfg(any(feature = "axum", feature = "actix", feature = "tonic"))]
-    pub(crate) fn is_for_once(&self) -> bool {
-        self.0.retained != RetainedKey::Unclear
     }
 
     /// For [`Busy`](LockErrorKind::Busy) errors, returns the remaining time of the holder's lease,
@@ -518,7 +514,8 @@ impl fmt::Display for LockError {
             LockErrorKind::NotConfigured => f.write_str(
                 "was requested, but no lock manager is installed: call \
                  `lock_runtime::set_global_manager(lock_runtime::LockManager::connect(\"redis://…\").await?)?` once at \
-                 startup, or pass one with `manager = …`",
+                 startup, or pass one with `manager = …`. In a unit test, run the call inside \
+                 `LockManager::in_memory().scope(…)`",
             )?,
             LockErrorKind::AlreadyConfigured => f.write_str("a global lock manager is already installed")?,
             LockErrorKind::Connect => f.write_str("cannot connect to Redis")?,
@@ -624,7 +621,8 @@ pub trait FromLockError {
 /// Determines whether a return value counts as a success for `hold_after_ok`.
 ///
 /// The key is retained after a success and released immediately after a failure. This trait is
-/// implemented for every `Result`.
+/// implemented for every `Result`, where **any `Ok` is a success**, even
+/// `Ok(StatusCode::INTERNAL_SERVER_ERROR)`. Return every failure as `Err`.
 ///
 /// # Examples
 ///
@@ -647,7 +645,8 @@ pub trait FromLockError {
 #[diagnostic::on_unimplemented(
     message = "`hold_after_ok` does not know whether `{Self}` is a success",
     label = "not a `Result`, and does not implement `Succeeded`",
-    note = "return a `Result`, or implement `lock_runtime::Succeeded` for `{Self}`"
+    note = "return a `Result` that is `Err` for every failure: any `Ok` counts as done, even one with an HTTP error status",
+    note = "or return a type that your crate defines, and implement `lock_runtime::Succeeded` for it"
 )]
 pub trait Succeeded {
     /// Returns `true` if the work succeeded and the key should be retained.
