@@ -241,6 +241,39 @@ async fn removing_a_lock_requires_its_token() {
 /// If a held key is removed, a waiter in the holder's own process acquires the lock without waiting
 /// for the holder's body to end, as a waiter in another process would (guarantee 10).
 #[tokio::test]
+async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
+    for crate::support::Backend { locks, server, .. } in crate::support::backends().await {
+        let guard = locks.lock("order:1", TTL).await.unwrap();
+        let error = locks.lock("order:1", TTL).await.unwrap_err();
+        let stored = inspect_held(&locks, "order:1").await;
+        for key in [guard.key(), error.key().unwrap(), &stored.key] {
+            assert_eq!(inspect_held(&locks, key).await.key, "lock:order:1");
+        }
+        assert!(locks.remove(guard.key(), guard.token()).await.unwrap());
+        assert_eq!(locks.inspect("order:1").await.unwrap(), None);
+        if server.is_none() {
+            let guard = locks.lock("order:2", TTL).await.unwrap();
+            assert!(locks.faults().unwrap().take_away(guard.key()));
+        }
+    }
+}
+
+#[tokio::test]
+async fn name_that_starts_with_the_prefix_keeps_its_meaning() {
+    for backend in crate::support::backends().await {
+        let locks = &backend.locks;
+        let short = locks.lock("a", TTL).await.unwrap();
+        let long = locks.lock("lock:a", TTL).await.unwrap();
+        assert_eq!(inspect_held(locks, "lock:a").await.key, long.key());
+        assert_eq!(inspect_held(locks, long.key()).await.key, long.key());
+        // The token selects the lock.
+        assert!(locks.remove(short.key(), short.token()).await.unwrap());
+        assert_eq!(locks.inspect("a").await.unwrap(), None);
+        assert!(locks.remove("lock:a", long.token()).await.unwrap());
+    }
+}
+
+#[tokio::test]
 async fn removed_lock_passes_to_a_local_waiter() {
     let (server, managers) = both().await;
     for locks in &managers {

@@ -65,7 +65,8 @@ impl LockManager {
 
 /// Injects faults into an in-memory manager. Created by [`LockManager::faults`].
 ///
-/// As in [`LockManager::lock`], keys are given as rendered, without the manager's prefix.
+/// As in [`LockManager::lock`], keys are given as rendered, without the manager's prefix. The
+/// methods that delete a key also accept the prefix, as [`LockManager::inspect`] does.
 ///
 /// A simulated outage affects acquisitions, explicit extensions and inspection. Releases and
 /// automatic renewals still succeed, so use [`take_away`](Self::take_away) to simulate the loss of
@@ -136,7 +137,7 @@ impl Faults {
     ///
     /// If the key is already held, that lease is lost as with [`take_away`](Self::take_away).
     pub fn give_to(&self, key: &str, holder: &str, ttl: Duration) {
-        let key = self.full(key);
+        let key = format!("{}{key}", self.manager.settings.prefix).into();
         self.store.put(&key, holder, bounded(ttl));
         self.end_renewals(&key);
     }
@@ -171,14 +172,11 @@ impl Faults {
     }
 
     fn delete(&self, key: &str) -> bool {
-        let key = self.full(key);
-        let was_there = self.store.delete(&key);
-        self.end_renewals(&key);
-        was_there
-    }
-
-    fn full(&self, key: &str) -> Arc<str> {
-        format!("{}{key}", self.manager.settings.prefix).into()
+        self.manager.settings.full_keys(key).any(|key| {
+            let was_there = self.store.delete(&key);
+            self.end_renewals(&key);
+            was_there
+        })
     }
 
     /// Stops renewing the leases on `key`, because their next renewal would find it gone.

@@ -125,8 +125,12 @@ const SITE: CallSite = CallSite::inside("(looked at)", || "lock_runtime::LockMan
 impl LockManager {
     /// Returns the kind and holders of the lock on `key`, or `None` if it is free.
     ///
-    /// The holders can be in any process. As in [`lock`](Self::lock), `key` does not include the
-    /// prefix. This takes one round trip and needs no ACL permissions beyond those for locking.
+    /// The holders can be in any process. This takes one round trip and needs no ACL permissions
+    /// beyond those for locking.
+    ///
+    /// `key` is a name as in [`lock`](Self::lock). If that lock is free and `key` starts with the
+    /// prefix, as those of [`Lease::key`](crate::Lease::key) and [`LockError::key`] do, a second
+    /// round trip reads it as a full key. [`StoredLock::key`] tells which one was found.
     ///
     /// # Errors
     ///
@@ -153,7 +157,15 @@ impl LockManager {
     /// # }
     /// ```
     pub async fn inspect(&self, key: &str) -> Result<Option<StoredLock>, LockError> {
-        let key: Arc<str> = format!("{}{key}", self.inner().settings.prefix).into();
+        for key in self.inner().settings.full_keys(key) {
+            if let Some(found) = self.read(key).await? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read(&self, key: Arc<str>) -> Result<Option<StoredLock>, LockError> {
         let found = self
             .inner()
             .backend
@@ -209,9 +221,12 @@ impl LockManager {
     /// Forcibly removes the lock on `key` if it is held with `token`. Returns `true` if it was
     /// removed.
     ///
-    /// `token` is the value of [`Holder::token`]. This method is meant for operators: the holder's
-    /// body keeps running, and can overlap the next holder. The holder notices the loss at its next
-    /// renewal or on release, or immediately if it watches its lease (`on_lost = cancel`).
+    /// `key` may include the prefix, as for [`inspect`](Self::inspect). `token` is the value of
+    /// [`Holder::token`].
+    ///
+    /// This method is meant for operators: the holder's body keeps running, and can overlap the
+    /// next holder. The holder notices the loss at its next renewal or on release, or immediately
+    /// if it watches its lease (`on_lost = cancel`).
     ///
     /// # Errors
     ///
@@ -223,9 +238,17 @@ impl LockManager {
     /// If the future is dropped, the lock may or may not have been removed. Calling the method
     /// again is safe.
     pub async fn remove(&self, key: &str, token: &str) -> Result<bool, LockError> {
-        let Some(found) = self.inspect(key).await? else {
-            return Ok(false);
-        };
+        for key in self.inner().settings.full_keys(key) {
+            if let Some(found) = self.read(key).await?
+                && self.remove_holder(found, token).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn remove_holder(&self, found: StoredLock, token: &str) -> Result<bool, LockError> {
         let listed = found
             .holders
             .iter()

@@ -65,6 +65,16 @@ pub(crate) struct Settings {
     pub(crate) watches_lock_order: bool,
 }
 
+impl Settings {
+    /// Returns the keys that `text` can refer to, in order of precedence: it is a name, or else a
+    /// key that already has the prefix. Acquisitions must only ever use the first.
+    pub(crate) fn full_keys(&self, text: &str) -> impl Iterator<Item = Arc<str>> + use<> {
+        let has_prefix = !self.prefix.is_empty() && text.starts_with(&*self.prefix);
+        let name = format!("{}{text}", self.prefix).into();
+        std::iter::once(name).chain(has_prefix.then(|| text.into()))
+    }
+}
+
 /// The state of one manager.
 // The alignment keeps the fields out of the cache line of the reference count, which changes
 // several times for each lock.

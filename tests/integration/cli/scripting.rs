@@ -29,6 +29,45 @@ async fn run_subcommand_always_strips_the_lock_prefix_from_its_key_argument() {
     );
 }
 
+/// A key that a script has read from a file with Windows line endings must not become another lock
+/// (guarantee 1).
+#[tokio::test]
+async fn run_and_wait_reject_a_key_with_invisible_characters() {
+    let server = RedisServer::start().await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let _held = locks.lock("order:123", TTL).await.unwrap();
+    for (prefix, key, cause) in [
+        ("lock:", "order:123\r", "U+000D"),
+        ("lock:", "order:123\n", "U+000A"),
+        ("lock:", "order:123 ", "U+0020"),
+        ("lock:", " order:123", "U+0020"),
+        ("lock:", "order:123\u{a0}", "U+00A0"),
+        ("lock:", "\u{feff}order:123", "U+FEFF"),
+        ("lock:", "order:\u{feff}123", "U+FEFF"),
+        ("lock:", "order:123\u{200b}", "U+200B"),
+        ("lock:\r", "order:123", "U+000D"),
+    ] {
+        for command in [&["run", key, "--", "echo", "ran"][..], &["wait", key]] {
+            let arguments = [&["--prefix", prefix], command].concat();
+            let (status, output, error) = run(&server, &arguments).await;
+            assert_eq!((status, &*output), (2, ""), "{arguments:?}");
+            assert!(error.contains(cause), "{arguments:?}: {error}");
+        }
+    }
+    let spaced = run(&server, &["run", "nightly report", "--", "true"]).await;
+    assert_eq!(spaced.0, 0);
+}
+
+#[tokio::test]
+async fn advice_for_an_invalid_duration_does_not_change_its_meaning() {
+    let server = RedisServer::start().await;
+    for time in ["1h30", "PT5M", "30"] {
+        let (status, _, error) = run(&server, &["wait", "free", "--timeout", time]).await;
+        assert_eq!(status, 2);
+        assert!(error.contains("one of the units"), "{time}: {error}");
+    }
+}
+
 #[tokio::test]
 async fn kill_if_lost_flag_exits_with_76_if_the_stopped_job_exits_with_0() {
     let server = RedisServer::start().await;

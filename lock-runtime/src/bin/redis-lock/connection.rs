@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use lock_runtime::{LockError, LockManager, Tls};
+use lock_runtime::{LockManager, Tls};
 
 use crate::failure::{EXIT_USAGE, Failure};
 use crate::parse_duration;
@@ -126,19 +126,24 @@ impl ConnectionArgs {
             .filter(|_| !self.prefix.is_empty())
     }
 
-    /// Removes the prefix from a key that was copied from `ls` or a log.
-    ///
-    /// A service's own keys may also start with the prefix, so the key is kept if such a lock
-    /// exists. The result depends on the contents of Redis, so it must never be used to acquire a
-    /// lock.
-    pub(crate) async fn resolve_key<'a>(
-        &self,
-        locks: &LockManager,
-        key: &'a str,
-    ) -> Result<&'a str, LockError> {
-        match self.strip_prefix(key) {
-            Some(stripped) if locks.inspect(key).await?.is_none() => Ok(stripped),
-            _ => Ok(key),
+    /// Rejects a key that looks like another one, such as a line from a Windows text file. It would
+    /// be free while the intended lock is held.
+    pub(crate) fn check_key(&self, key: &str) -> Result<(), Failure> {
+        let is_invisible =
+            |c: &char| c.is_control() || matches!(c, '\u{feff}' | '\u{200b}' | '\u{2060}');
+        let full = format!("{}{key}", self.prefix);
+        let mut ends = key.chars().take(1).chain(key.chars().last());
+        let found = full.chars().find(is_invisible);
+        match found.or_else(|| ends.find(|c| c.is_whitespace())) {
+            None => Ok(()),
+            Some(c) => Err(Failure::Other(
+                EXIT_USAGE,
+                format!(
+                    "the key {full:?} has a stray space or invisible character (U+{:04X}), which makes it a different \
+                     lock: remove it, and check the line endings and byte order mark of the file that it came from",
+                    u32::from(c)
+                ),
+            )),
         }
     }
 }

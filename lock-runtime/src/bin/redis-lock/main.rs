@@ -150,9 +150,7 @@ async fn execute(connection: &ConnectionArgs, command: Command) -> Result<u8, Fa
         }
         Command::Show { key, json } => {
             let locks = connection.connect().await?;
-            let lock = locks
-                .inspect(connection.resolve_key(&locks, &key).await?)
-                .await?;
+            let lock = locks.inspect(&key).await?;
             let lock = lock.ok_or_else(|| lock_is_free(&key))?;
             print(&if json {
                 render::json_line(&render::json(&lock))
@@ -160,10 +158,7 @@ async fn execute(connection: &ConnectionArgs, command: Command) -> Result<u8, Fa
                 render::details(&lock)
             })?;
         }
-        Command::Wait { key, timeout } => {
-            let locks = connection.connect().await?;
-            wait(&locks, connection.resolve_key(&locks, &key).await?, timeout).await?;
-        }
+        Command::Wait { key, timeout } => wait(connection, &key, timeout).await?,
         Command::Run(args) => return args.run(connection).await,
         Command::Rm { key, token } => remove(connection, &key, token).await?,
         Command::Completions { shell } => {
@@ -182,13 +177,16 @@ fn lock_is_free(key: &str) -> Failure {
 /// Parses a duration. Rejects `5M`, which `humantime` reads as months but which nearly always means
 /// minutes.
 fn parse_duration(text: &str) -> Result<Duration, String> {
+    // The crate's own advice for `1h30` is seconds.
+    let duration = humantime::parse_duration(text)
+        .map_err(|_| "expected numbers that each have one of the units ms, s, m, h and d")?;
     if text
         .split(|c: char| !c.is_alphabetic())
         .any(|unit| unit == "M")
     {
         return Err("`M` is ambiguous: write `m` for minutes, or `months`".to_owned());
     }
-    humantime::parse_duration(text).map_err(|error| error.to_string())
+    Ok(duration)
 }
 
 async fn list(
@@ -198,7 +196,7 @@ async fn list(
     clear_screen: bool,
 ) -> Result<(), Failure> {
     let mut found = locks.list(&*args.pattern).most(args.most).await?;
-    // As in `resolve_key`, the prefix is removed only if the pattern matches nothing as written.
+    // A service's own names may start with the prefix, so it is removed only if nothing matches.
     if found.locks.is_empty()
         && let Some(stripped) = connection.strip_prefix(&args.pattern)
     {
@@ -231,13 +229,22 @@ fn print(text: &str) -> Result<(), Failure> {
     }
 }
 
-async fn wait(locks: &LockManager, key: &str, timeout: Option<Duration>) -> Result<(), Failure> {
+async fn wait(
+    connection: &ConnectionArgs,
+    key: &str,
+    timeout: Option<Duration>,
+) -> Result<(), Failure> {
     const POLL_INTERVAL: Duration = Duration::from_millis(250);
+    connection.check_key(key)?;
+    let locks = connection.connect().await?;
     let (started, mut failures) = (Instant::now(), 0);
+    // `key` can refer to two locks, with and without the prefix. The first one found is awaited.
+    let mut awaited: Option<String> = None;
     loop {
-        let lock = match locks.inspect(key).await {
-            Ok(Some(lock)) => lock,
-            Ok(None) => return Ok(()),
+        let name = awaited.as_ref().and_then(|it| connection.strip_prefix(it));
+        let lock = match locks.inspect(name.unwrap_or(key)).await {
+            Ok(Some(lock)) if lock.key == *awaited.get_or_insert(lock.key.clone()) => lock,
+            Ok(_) => return Ok(()),
             // Retry twice: the servers of a quorum can disagree briefly while a lock changes hands.
             Err(error) if failures >= 2 => return Err(error.into()),
             Err(_) => {
@@ -270,7 +277,6 @@ async fn remove(
     token: Option<String>,
 ) -> Result<(), Failure> {
     let locks = connection.connect().await?;
-    let key = connection.resolve_key(&locks, key).await?;
     let lock = locks.inspect(key).await?.ok_or_else(|| lock_is_free(key))?;
     let Some(token) = token else {
         // A dry run fails even if nobody reads its output.

@@ -113,6 +113,7 @@ impl RunArgs {
         connection: &ConnectionArgs,
         signals: &mut Signals,
     ) -> Result<u8, Failure> {
+        connection.check_key(&self.key)?;
         let locks = match signals.interruptible(connection.connect()).await {
             Ok(locks) => locks?,
             Err(signal) => return Ok(signal.exit_code()),
