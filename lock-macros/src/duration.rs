@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proc_macro2::{Span, TokenStream};
 use quote::quote_spanned;
-use syn::{Expr, Lit, LitStr};
+use syn::{Expr, ExprUnary, Lit, LitStr, UnOp};
 
 use crate::limits::{MAX_TTL, MIN_TTL};
 use crate::spans::peel;
@@ -25,6 +25,8 @@ pub(crate) const UNLIMITED_RANGE: Range =
 /// The unit for months. It is rejected because it is nearly always meant as minutes, and the lock
 /// of a killed process would remain for months.
 const MONTHS: &str = "M";
+
+const EXAMPLES: &str = "expected a duration such as \"30s\", \"500ms\" or \"1m 30s\"";
 
 /// Words that ask for no time limit.
 const UNLIMITED: [&str; 7] = [
@@ -51,6 +53,14 @@ impl DurationValue {
         let Some(literal) = literal(&value) else {
             return Ok(Self::Expr(Box::new(value)));
         };
+        if let Expr::Unary(ExprUnary { op, .. }) = peel(&value) {
+            // Other lock libraries use -1 for no limit.
+            let message = match op {
+                UnOp::Neg(_) => format!("`{name}` cannot be negative; {}", without_limit(name)),
+                _ => EXAMPLES.to_owned(),
+            };
+            return Err(syn::Error::new_spanned(value, message));
+        }
         match literal {
             Lit::Str(text) => check(name, &range, &text.value())
                 .map(|duration| Self::Literal(duration, text.span()))
@@ -95,7 +105,6 @@ pub(crate) fn is_duration(text: &LitStr) -> bool {
 fn literal(value: &Expr) -> Option<&Lit> {
     match peel(value) {
         Expr::Lit(literal) => Some(&literal.lit),
-        // `-5` gets the same error as `5`.
         Expr::Unary(unary) => {
             literal(&unary.expr).filter(|value| matches!(value, Lit::Int(_) | Lit::Float(_)))
         }
@@ -147,11 +156,8 @@ fn without_limit(name: &str) -> String {
 
 /// Parses `text` as the value of the option `name`.
 fn check(name: &str, range: &Range, text: &str) -> Result<Duration, String> {
-    const EXAMPLES: &str = "expected a duration such as \"30s\", \"500ms\" or \"1m 30s\"";
-    if text
-        .split(|c: char| !c.is_alphabetic())
-        .any(|unit| unit == MONTHS)
-    {
+    let mut units = text.split(|c: char| !c.is_alphabetic());
+    if units.any(|unit| unit == MONTHS) && humantime::parse_duration(text).is_ok() {
         let minutes = text.replace(MONTHS, "m");
         let months = text.replace(MONTHS, "months");
         return Err(format!(
@@ -168,7 +174,12 @@ fn check(name: &str, range: &Range, text: &str) -> Result<Duration, String> {
         humantime::DurationError::Empty => format!("`{name}` is empty: {EXAMPLES}"),
         humantime::DurationError::UnknownUnit { unit, .. } if unit.is_empty() => {
             let text = text.trim();
-            format!("\"{text}\" needs a unit: write \"{text}s\" for seconds or \"{text}ms\" for milliseconds")
+            if text.parse::<f64>().is_ok() {
+                format!("\"{text}\" needs a unit: write \"{text}s\" for seconds or \"{text}ms\" for milliseconds")
+            } else {
+                // The 30 in `1h30` means minutes, and in `1m30` seconds.
+                format!("in \"{text}\", each number needs a unit: `ms`, `s`, `m`, `h` or `d`")
+            }
         }
         humantime::DurationError::UnknownUnit { unit, .. } => {
             format!("unknown time unit `{unit}`: {EXAMPLES}")
@@ -261,7 +272,9 @@ mod tests {
     fn invalid_values_are_rejected_with_advice() {
         for (source, expected) in [
             ("30", "write `ttl = \"30s\"`"),
-            ("-30", "write `ttl = \"30s\"`"),
+            ("-30", "cannot be negative"),
+            ("-1", "`ttl = \"30s\", renew`"),
+            ("!30", "expected a duration"),
             ("30ms", "write `ttl = \"30ms\"`"),
             ("1.5", "write `ttl = \"1.5s\"`"),
             (
@@ -269,7 +282,10 @@ mod tests {
                 "`ttl = \"30000s\"` for seconds or `ttl = \"30000ms\"` for milliseconds",
             ),
             ("true", "expected a duration"),
-            ("\"10m 30\"", "write \"10m 30s\" for seconds"),
+            ("\"10m 30\"", "each number needs a unit"),
+            ("\"1h30\"", "each number needs a unit"),
+            ("\"PT5M\"", "cannot parse"),
+            ("\"-1\"", "cannot parse"),
             ("\"30\"", "write \"30s\" for seconds"),
             ("\"\"", "`ttl` is empty"),
             ("\"0s\"", "longer than zero"),
