@@ -419,6 +419,39 @@ async fn raw_percent_sign_in_a_password_is_explained() {
 }
 
 #[tokio::test]
+async fn rejected_password_that_is_an_unexpanded_variable_is_explained() {
+    let server = RedisServer::start().await;
+    server.config_set("requirepass", "${hunter2}").await;
+    let host = format!("127.0.0.1:{}", server.port());
+    for password in [
+        "${REDIS_PASSWORD}",
+        "$REDIS_PASSWORD",
+        "$(REDIS_PASSWORD)",
+        "%REDIS_PASSWORD%",
+        "{{password}}",
+        "<password>",
+    ] {
+        assert_fails(&format!("redis://:{password}@{host}"), "not replaced").await;
+    }
+    // A correct password may have any form.
+    lock_and_release(&connect(&format!("redis://:${{hunter2}}@{host}")).await).await;
+}
+
+/// Kubernetes sets `REDIS_PORT=tcp://address:port` for a service named `redis`.
+#[tokio::test]
+async fn url_that_contains_another_url_is_explained() {
+    assert_rejected(&[
+        ("redis://localhost:tcp://HOST", "Kubernetes"),
+        ("redis://:hunter2@localhost:tcp://HOST/0", "Kubernetes"),
+        ("redis://tcp://HOST", "Kubernetes"),
+        ("redis+cluster://localhost:tcp://HOST", "Kubernetes"),
+        ("redis+sentinel://localhost:tcp://HOST/main", "Kubernetes"),
+        ("redis://redis://HOST", "repeats a scheme"),
+    ])
+    .await;
+}
+
+#[tokio::test]
 async fn connect_error_explains_a_missing_password_whichever_database_is_selected() {
     let server = RedisServer::start().await;
     server.config_set("requirepass", SECRET).await;
@@ -475,8 +508,10 @@ async fn missing_sentinel_password_is_explained() {
         sentinel.port()
     );
     let wrong = format!("{url}?sentinel_password=wrong");
+    let variable = format!("{url}?sentinel_password=${{PASSWORD}}");
     tokio::join!(
         assert_fails(&url, "sentinel_password"),
+        assert_fails(&variable, "not replaced"),
         assert_fails(&wrong, "sentinel_password")
     );
     lock_and_release(&connect(&format!("{url}?sentinel_password=hunter2")).await).await;

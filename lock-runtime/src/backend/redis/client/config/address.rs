@@ -15,7 +15,7 @@
 
 mod foreign;
 mod options;
-mod pasted;
+pub(super) mod pasted;
 
 use ::redis::{Client, ConnectionAddr, ConnectionInfo, ProtocolVersion};
 use percent_encoding::percent_decode_str;
@@ -203,7 +203,9 @@ fn tcp_server(tls: bool, location: &str, options: &Options) -> Result<Connection
     let invalid =
         |problem| configuration(&format!("the Redis URL {problem}: {}", pasted::URL_FORMS));
     // The URL parser accepts most of these characters, and connect errors show the host.
-    if host.contains(['$', '{', '<']) {
+    if rest.contains("://") && !database.is_empty() && database.parse::<u32>().is_err() {
+        return Err(pasted::second_scheme(rest));
+    } else if host.contains(['$', '{', '<']) {
         return Err(invalid(
             "contains a variable or placeholder that was not replaced",
         ));
@@ -304,9 +306,7 @@ impl<'a> ServerList<'a> {
         }
         // For example `redis+quorum://redis://a,redis://b,redis://c`.
         if rest.contains("://") {
-            return Err(configuration(
-                "the Redis URL repeats a scheme: write it once, followed by host:port,host:port,host:port",
-            ));
+            return Err(pasted::second_scheme(rest));
         }
         let path = path.split('/').filter(|part| !part.is_empty()).collect();
         Ok(Self {

@@ -279,10 +279,17 @@ impl ConnectConfig {
                 Some("write the password as redis://:password@host, or redis://user:password@host")
             }
             _ if is_wrong_password(error) && self.settings.credentials.is_none() => {
-                Some("if the password contains `%`, write it as `%25` in the URL")
+                self.placeholder_hint().or(Some(
+                    "if the password contains `%`, write it as `%25` in the URL",
+                ))
             }
             _ => None,
         }
+    }
+
+    /// Returns advice if the URL's password looks like a variable that was not replaced.
+    pub(crate) fn placeholder_hint(&self) -> Option<&'static str> {
+        address::pasted::placeholder_hint(self.info.redis_settings().password()?)
     }
 
     /// Calls the credentials provider, if there is one.

@@ -307,7 +307,9 @@ impl Sentinels {
             let needs_login = error.code() == Some("NOAUTH") || is_wrong_password(&error);
             failed(self.options.without_secrets(&error.to_string()))
                 .with_hint(tls_hint(sentinel, &error))
-                .with_hint(needs_login.then_some(LOGIN_HINT))
+                .with_hint(
+                    needs_login.then(|| self.options.placeholder_hint().unwrap_or(LOGIN_HINT)),
+                )
         };
         let queries = async {
             let (client, _) = self.options.client(sentinel, None).await?;

@@ -41,6 +41,28 @@ pub(super) fn is_option_list(text: &str) -> bool {
         .any(|option| text.contains(option))
 }
 
+/// Returns the error for a URL that has another `://` after its scheme.
+pub(super) fn second_scheme(rest: &str) -> StoreError {
+    configuration(if rest.contains("tcp://") {
+        "the Redis URL has a tcp:// address in place of its host or port: Kubernetes sets REDIS_PORT to such an \
+         address, and REDIS_SERVICE_PORT to the number"
+    } else {
+        "the Redis URL repeats a scheme: write it once, followed by host:port, with commas between several servers"
+    })
+}
+
+/// Returns advice for a rejected password that looks like `${NAME}`, `%NAME%` or `<name>`.
+pub(crate) fn placeholder_hint(password: &str) -> Option<&'static str> {
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_uppercase() || c == '_');
+    let is_between =
+        |(open, close): &(&str, &str)| password.starts_with(open) && password.ends_with(close);
+    let delimiters = [("${", "}"), ("$(", ")"), ("%", "%"), ("{", "}"), ("<", ">")];
+    (delimiters.iter().any(is_between) || password.strip_prefix('$').is_some_and(is_name))
+        .then_some(
+            "the password in the URL looks like a variable or placeholder that was not replaced",
+        )
+}
+
 /// Returns the error for text that is not a Redis URL. It names the form to write, and quotes
 /// nothing.
 pub(super) fn not_a_url(text: &str) -> StoreError {
