@@ -14,9 +14,8 @@ use std::env;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
-use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
@@ -32,7 +31,10 @@ mod shop;
 
 /// Pays an order. Concurrent requests for the same order fail immediately; other orders are not
 /// affected.
-#[redis_lock(key = "order:<order_id>", ttl = "30s")]
+///
+/// axum drops a handler when its client disconnects. Without `on_cancel = finish`, that would
+/// release the lock in the middle of a payment, and the order could be paid twice.
+#[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish)]
 async fn pay_order(
     State(shop): State<Shop>,
     Path(order_id): Path<u64>,
@@ -42,7 +44,7 @@ async fn pay_order(
 
 /// Cancels an order. It uses the same key as `pay_order`, so the two never run concurrently for one
 /// order. A `StatusCode` cannot hold a `LockError`, so `or_else` converts the error.
-#[redis_lock(key = "order:<order_id>", ttl = "30s", or_else = lock_error_status)]
+#[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish, or_else = lock_error_status)]
 async fn cancel_order(State(shop): State<Shop>, Path(order_id): Path<u64>) -> StatusCode {
     shop.cancel(order_id)
         .await
@@ -56,9 +58,9 @@ fn lock_error_status(error: LockError) -> StatusCode {
 impl Shop {
     /// Sells one item. Buyers wait for the lock for up to 10 s. `sku` is percent-encoded in the
     /// key, so a client cannot use it to construct the key of another lock.
-    #[redis_lock(key = "stock:<self.warehouse>:<sku>", ttl = "5s", wait = "10s")]
-    async fn buy(&self, sku: &str) -> Result<Receipt, AppError> {
-        self.sell(sku).await
+    #[redis_lock(key = "stock:<self.warehouse>:<sku>", ttl = "5s", wait = "10s", on_cancel = finish)]
+    async fn buy(self, sku: String) -> Result<Receipt, AppError> {
+        self.sell(&sku).await
     }
 }
 
@@ -66,7 +68,7 @@ async fn buy_item(
     State(shop): State<Shop>,
     Path(sku): Path<String>,
 ) -> Result<Json<Receipt>, AppError> {
-    Ok(Json(shop.buy(&sku).await?))
+    Ok(Json(shop.buy(sku).await?))
 }
 
 fn routes(shop: Shop) -> Router {
@@ -76,14 +78,6 @@ fn routes(shop: Shop) -> Router {
         .route("/stock/{sku}/buy", post(buy_item))
         .merge(demo::unlocked_routes())
         .with_state(shop)
-        .layer(middleware::from_fn(run_to_completion))
-}
-
-/// Runs each request in its own task. Otherwise a client that disconnects would cancel the handler
-/// and release the lock in the middle of a payment. The order would stay open and could be paid
-/// twice.
-async fn run_to_completion(request: Request, next: Next) -> Result<Response, AppError> {
-    Ok(tokio::spawn(next.run(request)).await?)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -179,7 +173,7 @@ async fn run() -> support::Result {
 
     let result = mode.serve(routes).await;
 
-    // Wait for pending releases before the process exits.
+    // The server has stopped. Wait for the handlers whose clients have left, and for their releases.
     locks.shutdown(Duration::from_secs(5)).await?;
     result
 }

@@ -1,0 +1,123 @@
+//! An axum checkout that charges each order once, although its clients disconnect and retry.
+//!
+//! ```text
+//! cargo run --example checkout                     start a temporary redis-server
+//! REDIS_URL=redis://127.0.0.1/ cargo run ...       use a running one
+//! ```
+//!
+//! axum drops a handler when its client disconnects, but a request that the handler has sent to the
+//! payment gateway still arrives. Two instances of the service run in separate processes. For
+//! comparison, the route `/default` has the same lock without `on_cancel = finish`.
+//!
+//! The instances are stopped with SIGTERM, so the example needs a Unix system.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use lock_runtime::{LockError, LockManager, Problem, redis_lock, set_global_manager};
+use shop::Shop;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+
+#[path = "support/checkout/demo.rs"]
+mod demo;
+#[path = "support/checkout/shop.rs"]
+mod shop;
+
+/// Runs to its end even if the client leaves. A retry gets 409 meanwhile, and 200 afterwards.
+#[redis_lock(key = "order:<order_id>", ttl = "30s", hold_after_ok = "1m", on_cancel = finish)]
+async fn checkout(State(shop): State<Shop>, Path(order_id): Path<u64>) -> Result<(), AppError> {
+    shop.charge(order_id).await?;
+    take_stock(&shop).await
+}
+
+/// Releases its lock when the client leaves, so a retry charges the order again.
+#[redis_lock(key = "order:<order_id>", ttl = "30s", hold_after_ok = "1m")]
+async fn checkout_with_default(
+    State(shop): State<Shop>,
+    Path(order_id): Path<u64>,
+) -> Result<(), AppError> {
+    shop.charge(order_id).await?;
+    take_stock(&shop).await
+}
+
+/// Needs no `on_cancel`, because `checkout` never drops it.
+#[redis_lock(key = "stock:teapot", ttl = "30s", wait = "20s")]
+async fn take_stock(shop: &Shop) -> Result<(), AppError> {
+    let stock = shop.stock().await?;
+    shop.set_stock(stock - 1).await
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AppError {
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(transparent)]
+    Database(#[from] rusqlite::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl IntoResponse for AppError {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Lock(error) => Problem::from(error).done_is_ok().into_response(),
+            error => {
+                tracing::error!(%error, "checkout failed");
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+        }
+    }
+}
+
+/// Runs one instance until it receives SIGTERM.
+async fn serve(shop: Shop, prefix: &str) -> support::Result {
+    tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .with_writer(std::io::stderr)
+        .init();
+    let locks = LockManager::builder()
+        .prefix(prefix)
+        .connect_timeout(Duration::from_secs(5))
+        .response_timeout(Duration::from_secs(5))
+        .connect(&std::env::var("REDIS_URL")?)
+        .await?;
+    set_global_manager(locks.clone())?;
+
+    let routes = Router::new()
+        .route("/finish/{order_id}", post(checkout))
+        .route("/default/{order_id}", post(checkout_with_default))
+        .with_state(shop);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    support::out(listener.local_addr()?);
+    axum::serve(listener, routes)
+        .with_graceful_shutdown(async move {
+            terminate.recv().await;
+        })
+        .await?;
+
+    // The server has waited for its connections. This waits for the checkouts whose clients have
+    // left.
+    locks.shutdown(Duration::from_secs(25)).await?;
+    Ok(())
+}
+
+async fn run() -> support::Result {
+    match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
+        [role, database, prefix] if role == demo::INSTANCE => {
+            serve(Shop::open(database.as_ref())?, prefix).await
+        }
+        _ => demo::run().await,
+    }
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    support::exit_code(run().await)
+}

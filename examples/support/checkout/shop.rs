@@ -1,0 +1,74 @@
+//! The business logic of the checkout, on a SQLite file that all instances share. It takes no
+//! locks.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rusqlite::Connection;
+
+use crate::AppError;
+
+/// The time from a charge to the gateway's reply.
+const GATEWAY_LATENCY: Duration = Duration::from_millis(600);
+
+#[derive(Clone)]
+pub(crate) struct Shop(Arc<Mutex<Connection>>);
+
+impl Shop {
+    pub(crate) fn create(file: &Path, stock: i64) -> rusqlite::Result<Self> {
+        let database = Connection::open(file)?;
+        database.execute_batch(
+            "PRAGMA journal_mode = WAL;
+             CREATE TABLE charges (order_id INTEGER NOT NULL);
+             CREATE TABLE stock (available INTEGER NOT NULL);",
+        )?;
+        database.execute("INSERT INTO stock VALUES (?1)", [stock])?;
+        Self::open(file)
+    }
+
+    pub(crate) fn open(file: &Path) -> rusqlite::Result<Self> {
+        let database = Connection::open(file)?;
+        database.execute_batch("PRAGMA synchronous = OFF")?;
+        Ok(Self(Arc::new(Mutex::new(database))))
+    }
+
+    /// Runs a query, which continues even if this future is dropped.
+    async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, AppError> {
+        let database = Arc::clone(&self.0);
+        let blocking = move || query(&database.lock().unwrap_or_else(PoisonError::into_inner));
+        Ok(tokio::task::spawn_blocking(blocking).await??)
+    }
+
+    /// Simulates a payment gateway, which takes the money before it replies.
+    pub(crate) async fn charge(&self, order_id: u64) -> Result<(), AppError> {
+        self.query(move |db| db.execute("INSERT INTO charges VALUES (?1)", [order_id]))
+            .await?;
+        tokio::time::sleep(GATEWAY_LATENCY).await;
+        Ok(())
+    }
+
+    /// Returns the order of each charge.
+    pub(crate) async fn charges(&self) -> Result<Vec<u64>, AppError> {
+        self.query(|db| {
+            db.prepare("SELECT order_id FROM charges")?
+                .query_map([], |row| row.get(0))?
+                .collect()
+        })
+        .await
+    }
+
+    pub(crate) async fn stock(&self) -> Result<i64, AppError> {
+        self.query(|db| db.query_row("SELECT available FROM stock", [], |row| row.get(0)))
+            .await
+    }
+
+    pub(crate) async fn set_stock(&self, stock: i64) -> Result<(), AppError> {
+        self.query(move |db| db.execute("UPDATE stock SET available = ?1", [stock]))
+            .await
+            .map(drop)
+    }
+}
