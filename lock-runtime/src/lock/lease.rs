@@ -148,7 +148,7 @@ impl LeaseRef {
             std::mem::forget(unconfirmed);
         }
         let loss = match reply
-            .map_err(|cause| LockError::not_extended(self.name(), self.held_for(), cause))?
+            .map_err(|cause| LockError::unavailable(self.name(), cause).in_body(self.held_for()))?
         {
             // The reply may have arrived after the new deadline.
             true if self.on_extended(sent, ttl) && !self.is_lost() => return Ok(()),

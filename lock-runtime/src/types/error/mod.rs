@@ -184,6 +184,10 @@ impl Details {
 }
 
 impl LockError {
+    fn new(kind: LockErrorKind, lock: Option<LockName>, cause: Option<Cause>) -> Self {
+        Self(Arc::new(Details::new(kind, lock, cause)))
+    }
+
     /// Creates a `Busy` error with whatever is known about the holder and its remaining time.
     pub(crate) fn busy(
         lock: LockName,
@@ -207,25 +211,12 @@ impl LockError {
         }))
     }
 
-    /// Creates the error for an extension that failed while the body was running.
-    pub(crate) fn not_extended(lock: LockName, held: Duration, cause: StoreError) -> Self {
-        let details = Details::new(
-            LockErrorKind::Unavailable,
-            Some(lock),
-            Some(Cause::Store(cause)),
-        );
-        Self(Arc::new(Details {
-            held: Some(held),
-            ..details
-        }))
-    }
-
     pub(crate) fn unavailable(lock: LockName, cause: StoreError) -> Self {
-        Self(Arc::new(Details::new(
+        Self::new(
             LockErrorKind::Unavailable,
             Some(lock),
             Some(Cause::Store(cause)),
-        )))
+        )
     }
 
     /// Records that the call came from a locked body, which may have done part of its work.
@@ -264,51 +255,35 @@ impl LockError {
     }
 
     pub(crate) fn invalid_key(lock: LockName, fault: KeyFault) -> Self {
-        Self(Arc::new(Details::new(
+        Self::new(
             LockErrorKind::InvalidKey,
             Some(lock),
             Some(Cause::Key(fault)),
-        )))
+        )
     }
 
     pub(crate) fn invalid_option(lock: LockName, fault: OptionFault) -> Self {
-        Self(Arc::new(Details::new(
+        Self::new(
             LockErrorKind::InvalidOption,
             Some(lock),
             Some(Cause::Option(fault)),
-        )))
+        )
     }
 
     pub(crate) fn reentrant(lock: LockName) -> Self {
-        Self(Arc::new(Details::new(
-            LockErrorKind::Reentrant,
-            Some(lock),
-            None,
-        )))
+        Self::new(LockErrorKind::Reentrant, Some(lock), None)
     }
 
     pub(crate) fn not_configured(lock: LockName) -> Self {
-        Self(Arc::new(Details::new(
-            LockErrorKind::NotConfigured,
-            Some(lock),
-            None,
-        )))
+        Self::new(LockErrorKind::NotConfigured, Some(lock), None)
     }
 
     pub(crate) fn already_configured() -> Self {
-        Self(Arc::new(Details::new(
-            LockErrorKind::AlreadyConfigured,
-            None,
-            None,
-        )))
+        Self::new(LockErrorKind::AlreadyConfigured, None, None)
     }
 
     pub(crate) fn connect(cause: StoreError) -> Self {
-        Self(Arc::new(Details::new(
-            LockErrorKind::Connect,
-            None,
-            Some(Cause::Store(cause)),
-        )))
+        Self::new(LockErrorKind::Connect, None, Some(Cause::Store(cause)))
     }
 
     /// Returns the category of this error.
