@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockManager, StoreErrorKind, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, StoreErrorKind, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -174,35 +174,66 @@ async fn finish_keeps_renewing_the_lease() {
     assert!(!server.exists("lock:order:1").await);
 }
 
-/// The body re-enters its own lock and that of its cancelled caller, and finds the scoped manager.
+#[redis_lock(key = key, ttl = "1s")]
+async fn update(key: &str, gateway: &Gateway) -> Outcome {
+    gateway.completed.fetch_add(1, Ordering::SeqCst);
+    Ok(())
+}
+
+#[redis_lock(key = "order:1", ttl = TTL, on_cancel = finish)]
+async fn pay_and_update(key: &'static str, gateway: Gateway) -> Outcome {
+    gateway.charge().await?;
+    update(key, &gateway).await
+}
+
 #[tokio::test]
-async fn finish_keeps_reentrancy_and_the_locks_of_its_callers() {
-    #[redis_lock(key = "cart:1", ttl = TTL, on_cancel = release)]
-    async fn checkout(gateway: Gateway) -> Outcome {
-        pay(gateway).await
+async fn finish_keeps_reentrancy_and_the_scoped_manager() {
+    for backend in backends().await {
+        let gateway = Gateway::new();
+        let call = pay_and_update("order:1", gateway.clone());
+        gateway.cancel_midway(backend.locks.scope(call)).await;
+        gateway.accept();
+        wait_until_free(&backend.other_process, "order:1").await;
+        assert_eq!(gateway.completed(), 2);
     }
-    #[redis_lock(key = "order:1", ttl = TTL, on_cancel = finish)]
-    async fn pay(gateway: Gateway) -> Outcome {
-        gateway.charge().await?;
-        for key in ["order:1", "cart:1", "stock:1"] {
-            update(key, &gateway).await?;
+}
+
+/// Guarantee 1: a caller that gives up on the call, as after a timeout, is still running.
+#[tokio::test]
+async fn finishing_body_neither_reenters_nor_keeps_another_lock_of_its_caller() {
+    #[redis_lock(key = "cart:1", ttl = TTL)]
+    async fn gives_up(locks: &LockManager, gateway: &Gateway, waits: bool) -> Outcome {
+        let call = pay_and_update("cart:1", gateway.clone());
+        gateway.cancel_midway(call).await;
+        if waits {
+            gateway.accept();
+            wait_until_free(locks, "order:1").await;
+            assert_eq!(gateway.completed(), 1, "the update ran beside this body");
         }
         Ok(())
     }
-    #[redis_lock(key = key, ttl = "1s")]
-    async fn update(key: &str, gateway: &Gateway) -> Outcome {
-        gateway.completed.fetch_add(1, Ordering::SeqCst);
-        Ok(())
+    for waits in [true, false] {
+        let (locks, gateway) = (LockManager::in_memory(), Gateway::new());
+        let call = gives_up(&locks, &gateway, waits);
+        locks.scope(call).await.unwrap();
+        assert!(!is_held(&locks, "cart:1").await);
     }
-    for backend in backends().await {
-        let gateway = Gateway::new();
-        let call = backend.locks.scope(checkout(gateway.clone()));
-        gateway.cancel_midway(call).await;
-        assert!(is_held(&backend.locks, "cart:1").await);
-        gateway.accept();
-        wait_until_free(&backend.other_process, "cart:1").await;
-        assert_eq!(gateway.completed(), 4);
+}
+
+#[tokio::test]
+async fn nested_call_with_finish_stops_if_its_caller_has_on_lost_cancel() {
+    #[redis_lock(key = "order:1", ttl = TTL, on_lost = cancel)]
+    async fn checkout(gateway: Gateway) -> Outcome {
+        finishes(gateway).await
     }
+    let (locks, gateway) = (LockManager::in_memory(), Gateway::new());
+    let mut call = pin!(locks.scope(checkout(gateway.clone())));
+    assert!(poll_once(call.as_mut()).is_pending());
+    assert!(locks.faults().unwrap().take_away("order:1"));
+    assert!(matches!(call.await, Err(Error::Lock(_))));
+    gateway.accept();
+    locks.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(gateway.completed(), 0);
 }
 
 #[tokio::test]
@@ -417,16 +448,21 @@ async fn hold_does_not_shorten_hold_at_least() {
 }
 
 #[tokio::test]
-async fn nested_call_with_hold_keeps_the_key_of_its_caller() {
+async fn nested_call_with_hold_keeps_its_callers_key_and_blocks_a_retry() {
     #[redis_lock(key = "order:1", ttl = TTL)]
-    async fn gives_up(gateway: Gateway) -> Outcome {
-        gateway.cancel_midway(holds(gateway.clone())).await;
-        Err(Error::Declined)
+    async fn retries(gateway: Gateway) -> Outcome {
+        gateway.cancel_midway(step(gateway.clone())).await;
+        gateway.accept();
+        step(gateway).await
+    }
+    #[redis_lock(key = "order:1", ttl = TTL)]
+    async fn step(gateway: Gateway) -> Outcome {
+        holds(gateway).await
     }
     for backend in backends().await {
         let locks = &backend.locks;
-        let outcome = locks.scope(gives_up(Gateway::new())).await;
-        assert!(matches!(outcome, Err(Error::Declined)));
+        let outcome = locks.scope(retries(Gateway::new())).await;
+        assert!(matches!(outcome, Err(Error::Lock(it)) if it.kind() == LockErrorKind::Reentrant));
         locks.shutdown(PATIENCE).await.unwrap();
         assert!(is_held(locks, "order:1").await);
     }

@@ -117,6 +117,10 @@ impl Call {
     /// Takes over the call if its body has started and has not ended.
     pub(super) fn take_if_suspended(&mut self) -> Option<Self> {
         let site = self.0.site;
+        // The caller can no longer drop the body if their common lease is lost.
+        if matches!(&self.0.phase, Phase::Running(running) if running.frame.stops_if_lost) {
+            self.0.on_lost = OnLost::Cancel;
+        }
         (self.0.is_suspended).then(|| std::mem::replace(self, Self::unlocked(&site)))
     }
 
@@ -267,7 +271,7 @@ impl PendingCall {
             let context = reentrancy::error_context();
             SyncFuture::new(async move {
                 let guard = acquire(&manager, &call).await.map_err(context)?;
-                Ok(Arc::new(Frame::outermost(guard, call.options.on_cancel)))
+                Ok(Arc::new(Frame::outermost(guard, &call.options)))
             })
         };
         Ok(Self {

@@ -2,6 +2,9 @@
 //!
 //! The body runs inside its caller for as long as there is one. So a call that is not cancelled
 //! spawns nothing, and panics and task-local values work as they do without the option.
+//!
+//! The task has only the call's own lease. A caller that has given up on the call may still be
+//! running, so the task must not re-enter that caller's other locks.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -11,7 +14,6 @@ use tokio::runtime::Handle;
 use super::call::Call;
 use super::run::{Cancellable, Run};
 use crate::api::manager::LockManager;
-use crate::lock::reentrancy::Callers;
 use crate::observe::Section;
 
 /// A body that can outlive its caller. The name is advice, because the compiler's error for a
@@ -36,11 +38,10 @@ struct Caller {
     runtime: Handle,
     manager: Option<LockManager>,
     span: Section,
-    locks: Callers,
 }
 
 impl<'a, F: Future> Finish<'a, F> {
-    /// Attaches the body. Must be called while the calling body, if any, is being polled.
+    /// Attaches the body.
     pub fn new(call: &'a mut Call, body: F) -> Self
     where
         F: UnlessBodyIsSendWriteOnCancelHold,
@@ -49,7 +50,6 @@ impl<'a, F: Future> Finish<'a, F> {
             runtime,
             manager: LockManager::current(),
             span: Section::current(),
-            locks: Callers::current(),
         });
         Self {
             body: Box::pin(Some(body)),
@@ -112,14 +112,11 @@ impl<F: Future + Send + 'static> Task<F> {
 
     /// Runs the body to its end, discards its output and releases the lock.
     async fn finish(mut self) {
-        let Caller { span, locks, .. } = &self.caller;
+        let span = &self.caller.span;
         let mut run = self.call.run(self.body.as_mut(), Cancellable);
         run.succeeded = self.succeeded;
-        poll_fn(|cx| {
-            // The only possible error is that of `on_lost = cancel`, which has been logged.
-            span.within(|| locks.enter(cx, &mut |cx| run.poll_body(&mut None, cx).map(drop)))
-        })
-        .await;
+        // The only possible error is that of `on_lost = cancel`, which has been logged.
+        poll_fn(|cx| span.within(|| run.poll_body(&mut None, cx).map(drop))).await;
         poll_fn(|cx| self.call.poll_release(cx)).await;
     }
 }

@@ -26,10 +26,11 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::iter::successors;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -44,7 +45,7 @@ use crate::lock::renew::Renewal;
 use crate::observe;
 use crate::types::error::{LockError, LockName};
 use crate::types::holder::Holder;
-use crate::types::options::{Mode, OnCancel};
+use crate::types::options::{LockOptions, Mode, OnCancel, OnLost};
 use crate::types::request::Request;
 use crate::types::retention::WorkScope;
 use crate::types::util::lock;
@@ -152,31 +153,6 @@ pub(super) fn is_in_finishing_body(is_manager: impl Fn(&ManagerInner) -> bool) -
     is_inside
 }
 
-/// The frames of the locked calls around a body, outermost first. Their locks stay held until this
-/// value is dropped, so a body that continues in another task loses none of them.
-pub(crate) struct Callers(Vec<Arc<Frame>>);
-
-type Poller<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + 'a;
-
-impl Callers {
-    pub(crate) fn current() -> Self {
-        let mut frames = Vec::new();
-        for_each_frame(|frame| frames.push(Arc::clone(frame)));
-        Self(frames)
-    }
-
-    /// Runs `poll` with the frames on the stack.
-    pub(crate) fn enter(&self, cx: &mut Context<'_>, poll: &mut Poller<'_>) -> Poll<()> {
-        fn enter(frames: &[Arc<Frame>], cx: &mut Context<'_>, poll: &mut Poller<'_>) -> Poll<()> {
-            match frames {
-                [] => poll(cx),
-                [frame, rest @ ..] => frame.enter(cx.waker(), || enter(rest, cx, poll)),
-            }
-        }
-        enter(&self.0, cx, poll)
-    }
-}
-
 /// One call's hold on a lease. The fields are dropped in order, so renewal and work end before the
 /// lock can be released and before the next nested call starts.
 pub(crate) struct Frame {
@@ -190,11 +166,13 @@ pub(crate) struct Frame {
     /// Set for a nested call: its hold on the parent's join lock.
     permit: Option<Arc<JoinPermit>>,
     on_cancel: Option<OnCancel>,
+    /// This call, or one whose lease it has joined, has `on_lost = cancel`.
+    pub(crate) stops_if_lost: bool,
 }
 
 impl Frame {
     /// Creates the frame of the call that acquired the lock.
-    pub(crate) fn outermost(guard: LockGuard, on_cancel: Option<OnCancel>) -> Self {
+    pub(crate) fn outermost(guard: LockGuard, options: &LockOptions) -> Self {
         let guard = GuardRef {
             lease: guard.held.clone(),
             guard: Some(Arc::new(guard)),
@@ -205,7 +183,8 @@ impl Frame {
             guard,
             join_lock: OnceLock::new(),
             permit: None,
-            on_cancel,
+            on_cancel: options.on_cancel,
+            stops_if_lost: options.on_lost == OnLost::Cancel,
         }
     }
 
@@ -255,6 +234,10 @@ impl Frame {
             // A body with `finish` is only dropped if there is no runtime to run it.
             (Some(OnCancel::Hold | OnCancel::Finish), Some(guard)) => {
                 guard.is_abandoned.store(true, Ordering::Release);
+                // Nor may a retry by one of its callers overlap the work that it has started.
+                for permit in successors(self.permit.as_ref(), |permit| permit.parent.as_ref()) {
+                    lock(&permit.lock.state).is_abandoned = true;
+                }
             }
             // A nested call leaves the lock to its caller, and `run` has no such option.
             (None, _) if self.permit.is_none() && self.lease().site.has_template() => {
@@ -346,6 +329,7 @@ pub(crate) struct Parent {
     join_lock: Arc<JoinLock>,
     permit: Option<Arc<JoinPermit>>,
     work: Option<Arc<WorkScope>>,
+    stops_if_lost: bool,
 }
 
 impl Parent {
@@ -355,6 +339,7 @@ impl Parent {
             join_lock: Arc::clone(frame.join_lock.get_or_init(Arc::default)),
             permit: frame.permit.clone(),
             work: frame.work.as_ref().map(|work| Arc::clone(&work.part)),
+            stops_if_lost: frame.stops_if_lost,
         }
     }
 
@@ -369,6 +354,7 @@ impl Parent {
             join_lock,
             permit,
             work,
+            stops_if_lost,
         } = self;
         let lease = guard.lease.clone();
         let options = request.options;
@@ -384,6 +370,7 @@ impl Parent {
             join_lock: OnceLock::new(),
             permit,
             on_cancel: options.on_cancel,
+            stops_if_lost: stops_if_lost || options.on_lost == OnLost::Cancel,
         };
         let joined_at = lease.now();
         let runs_once = options.hold_after_ok.is_some();
@@ -445,6 +432,8 @@ struct JoinLock {
 #[derive(Default)]
 struct JoinState {
     is_locked: bool,
+    /// A holder with `on_cancel = hold` was dropped midway.
+    is_abandoned: bool,
     /// The ids of the waiters, in order of arrival.
     waiters: Vec<u64>,
     next_id: u64,
@@ -453,8 +442,8 @@ struct JoinState {
 impl JoinLock {
     /// Takes the lock. Waiters that are being polled get it in order of arrival.
     ///
-    /// Returns `None` if the lease is lost first, or if the holder is not polled even after it was
-    /// woken. Detecting that takes between 1 and 1.5 ttls.
+    /// Returns `None` if the lock was abandoned, if the lease is lost first, or if the holder is
+    /// not polled even after it was woken. Detecting that takes between 1 and 1.5 ttls.
     async fn lock(
         self: Arc<Self>,
         lease: &LeaseRef,
@@ -483,10 +472,9 @@ impl JoinLock {
             woke_holder = is_idle;
         }
         drop(waiter);
-        Some(JoinPermit {
-            lock: self,
-            _parent: parent,
-        })
+        let is_abandoned = lock(&self.state).is_abandoned;
+        // Dropping the permit wakes the other waiters.
+        Some(JoinPermit { lock: self, parent }).filter(|_| !is_abandoned)
     }
 }
 
@@ -545,7 +533,7 @@ impl Drop for JoinWaiter<'_> {
 /// Holds a [`JoinLock`] until a nested call, and every call nested in it, has ended.
 struct JoinPermit {
     lock: Arc<JoinLock>,
-    _parent: Option<Arc<JoinPermit>>,
+    parent: Option<Arc<JoinPermit>>,
 }
 
 impl JoinPermit {

@@ -131,7 +131,7 @@ pub enum LockErrorKind {
     /// - covers more keys than a nested call with `hold_after_ok`.
     ///
     /// It also happens when another nested call is using the lease and has not been polled for 1 to
-    /// 1.5 ttls.
+    /// 1.5 ttls, or has `on_cancel = hold` and was dropped midway.
     Reentrant,
     /// No [`LockManager`](crate::LockManager) was passed with `manager = …`, is in scope or is
     /// installed globally.
