@@ -13,7 +13,7 @@
 //! parser placeholder function   parse one option; parse one placeholder; parse the annotated item
 //! unresolved borrows            add advice for an unknown name; reject borrows with `on_cancel = finish`
 //! captures duration             move parameters into the body; parse durations
-//! errors limits manifest spans
+//! errors limits manifest manual spans
 //! ```
 //!
 //! Three rules apply throughout:
@@ -36,6 +36,7 @@ mod key;
 mod limits;
 mod lookalike;
 mod manifest;
+mod manual;
 mod options;
 mod parser;
 mod placeholder;
@@ -62,4 +63,13 @@ pub fn redis_lock(args: TokenStream, item: TokenStream) -> TokenStream {
 pub fn __limits(_: TokenStream) -> TokenStream {
     // The file is also compiled as a module, so parsing cannot fail.
     include_str!("limits.rs").parse().unwrap_or_default()
+}
+
+/// Expands to a page of the manual of `lock-runtime`, for rustdoc. Not public API.
+#[doc(hidden)]
+#[proc_macro]
+pub fn __manual_page(name: TokenStream) -> TokenStream {
+    manual::page(name.into())
+        .unwrap_or_else(syn::Error::into_compile_error)
+        .into()
 }
