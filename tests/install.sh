@@ -4,7 +4,7 @@
 # - from a git URL, in an existing project whose lock file has older versions of shared dependencies;
 # - from the packages that would be published.
 #
-# Both use the working tree, including uncommitted changes. Requires git, redis-server and access to the registry.
+# Both use the working tree, including uncommitted changes. Requires git, curl, redis-server and access to the registry.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD
@@ -15,7 +15,8 @@ export CARGO_TARGET_DIR="$build/install" CARGO_PROFILE_DEV_DEBUG=false CARGO_INC
 
 scratch=$(mktemp -d)
 server=
-trap '[ -z "$server" ] || kill "$server"; rm -rf "$scratch"' EXIT
+service=
+trap '[ -z "$server" ] || kill "$server"; [ -z "$service" ] || kill "$service"; rm -rf "$scratch"' EXIT
 
 fail() {
     echo "$1" >&2
@@ -49,13 +50,19 @@ new_project() {
     mkdir -p "$scratch/$1/src"
     cd "$scratch/$1"
     printf '[package]\nname = "%s"\nedition = "2024"\n\n' "$1" >Cargo.toml
-    readme_block rust | sed "s/127.0.0.1:6379/127.0.0.1:$port/" >src/main.rs
+    readme_block rust | sed -e "s/127.0.0.1:6379/127.0.0.1:$port/" -e "s/127.0.0.1:3000/127.0.0.1:$((port + 100))/" >src/main.rs
 }
 
 run_example() {
     local output
-    output=$(cargo run --quiet)
-    [ "$output" = "paid order 123" ] || fail "The example printed: $output"
+    cargo build --quiet
+    "$CARGO_TARGET_DIR/debug/${PWD##*/}" &
+    service=$!
+    output=$(curl --silent --noproxy '*' --retry 10 --retry-connrefused --retry-delay 1 -X POST "127.0.0.1:$((port + 100))/orders/123/pay")
+    kill "$service"
+    wait "$service" || true
+    service=
+    [ "$output" = "paid order 123" ] || fail "The example responded with: $output"
 }
 
 from_git() {

@@ -1,8 +1,6 @@
-// Each page defines its links for readers of the repository. The first definition of a label wins,
-// so `rustdoc-links.txt` precedes every page and redirects those links within the API
-// documentation.
-#![doc = include_str!("../docs/rustdoc-links.txt")]
-#![doc = include_str!("../docs/crate.md")]
+// The `tests` package compiles the manual's examples, because they need its dependencies.
+#![cfg_attr(all(doc, not(doctest)), doc = lock_macros::__manual_page!("crate"))]
+#![cfg_attr(not(doc), doc = "A distributed lock for async Rust, backed by Redis.")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // Each module imports only from the modules listed before it. See `docs/architecture.md`.
@@ -41,8 +39,7 @@ pub use lock::guard::LockGuard;
 pub use lock::lease::Lease;
 pub use lock::release::ReleaseOutcome;
 #[doc(inline)]
-#[doc = include_str!("../docs/rustdoc-links.txt")]
-#[doc = include_str!("../docs/redis_lock.md")]
+#[cfg_attr(all(doc, not(doctest)), doc = lock_macros::__manual_page!("redis_lock"))]
 pub use lock_macros::redis_lock;
 /// The `redis` crate, whose connections [`LockManagerBuilder::build_on`] accepts.
 pub use redis;
@@ -63,62 +60,56 @@ pub use web::axum;
 #[cfg(any(feature = "axum", feature = "actix", feature = "tonic"))]
 pub use web::{ScopeLayer, Scoped};
 
-/// The manual's pages on guarantees, lock modes and deployment.
+/// The user's manual. The crate's [front page](crate#the-manual) describes each page.
 ///
-/// Start with [`concepts`](manual::concepts) and [`guarantees`](manual::guarantees). These modules
-/// contain only documentation and cannot be imported.
-///
-/// # Other pages
-///
-/// The rest of the manual is not part of this package. The repository's README lists all of it,
-/// including troubleshooting, details of waiting and re-entrancy, benchmarks, verification, alert
-/// rules and example programs. Links to those pages lead here, and their tooltips name the file.
-// The `tests` package compiles the examples, because some of them need its dependencies.
+/// These modules contain only documentation and cannot be imported.
 #[cfg(all(doc, not(doctest)))]
 pub mod manual {
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/concepts.md")]
-    pub mod concepts {}
+    #[doc = lock_macros::__manual_page!("cli")]
+    pub mod cli {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/deployment.md")]
+    #[doc = lock_macros::__manual_page!("deployment")]
     pub mod deployment {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/fencing.md")]
-    pub mod fencing {}
+    #[doc = lock_macros::__manual_page!("errors")]
+    pub mod errors {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/guarantees.md")]
+    #[doc = lock_macros::__manual_page!("guarantees")]
     pub mod guarantees {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/leases.md")]
+    #[doc = lock_macros::__manual_page!("leases")]
     pub mod leases {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/monitoring.md")]
-    pub mod monitoring {}
+    #[doc = lock_macros::__manual_page!("migrating")]
+    pub mod migrating {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/multi-key.md")]
-    pub mod multi_key {}
+    #[doc = lock_macros::__manual_page!("operating")]
+    pub mod operating {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/redis-acl.md")]
+    #[doc = lock_macros::__manual_page!("orders")]
+    pub mod orders {}
+
+    #[doc = lock_macros::__manual_page!("recipes")]
+    pub mod recipes {}
+
+    #[doc = lock_macros::__manual_page!("redis-acl")]
     pub mod redis_acl {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/run-once.md")]
-    pub mod run_once {}
+    #[doc = lock_macros::__manual_page!("testing")]
+    pub mod testing {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/rwlock-and-semaphore.md")]
-    pub mod rwlock_and_semaphore {}
+    #[doc = lock_macros::__manual_page!("web-services")]
+    pub mod web_services {}
 
-    #[doc = include_str!("../docs/rustdoc-links.txt")]
-    #[doc = include_str!("../docs/slow-server.md")]
-    pub mod slow_server {}
+    /// Prometheus alert rules: the package's file `monitoring/prometheus-rules.yml`.
+    ///
+    #[doc = concat!("```yaml\n", include_str!("../monitoring/prometheus-rules.yml"), "```")]
+    pub mod prometheus_rules {}
+
+    /// A Grafana dashboard: the package's file `monitoring/grafana-dashboard.json`.
+    ///
+    #[doc = concat!("```json\n", include_str!("../monitoring/grafana-dashboard.json"), "```")]
+    pub mod grafana_dashboard {}
 }
 
 /// Support for the code that `#[redis_lock]` generates. Not public API, and not covered by semantic

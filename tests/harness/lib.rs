@@ -79,20 +79,16 @@ mod manual {
     pages! {
         Readme: "README.md",
         RuntimeReadme: "lock-runtime/README.md",
+        Crate: "lock-runtime/docs/crate.md",
         Deployment: "lock-runtime/docs/deployment.md",
-        Errors: "docs/errors.md",
-        Fencing: "lock-runtime/docs/fencing.md",
-        GuardApi: "docs/guard-api.md",
-        Inspecting: "docs/inspecting.md",
+        Errors: "lock-runtime/docs/errors.md",
         Leases: "lock-runtime/docs/leases.md",
-        Migrating: "docs/migrating.md",
-        MultiKey: "lock-runtime/docs/multi-key.md",
-        Reentrancy: "docs/reentrancy.md",
-        RunOnce: "lock-runtime/docs/run-once.md",
-        RwlockAndSemaphore: "lock-runtime/docs/rwlock-and-semaphore.md",
-        Testing: "docs/testing.md",
-        Waiting: "docs/waiting.md",
-        WebFrameworks: "docs/web-frameworks.md",
+        Migrating: "lock-runtime/docs/migrating.md",
+        Orders: "lock-runtime/docs/orders.md",
+        Recipes: "lock-runtime/docs/recipes.md",
+        RedisLock: "lock-runtime/docs/redis_lock.md",
+        Testing: "lock-runtime/docs/testing.md",
+        WebServices: "lock-runtime/docs/web-services.md",
     }
 }
 

@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/migrating.md` that use another lock, which are the files in
+//! Runs the examples of the manual's `migrating.md` that use another lock, which are the files in
 //! `migration/`. Old and new code must exclude each other, as a rolling deployment requires.
 
 use lock_runtime::{LockError, ReleaseOutcome};

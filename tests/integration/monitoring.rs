@@ -13,10 +13,9 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use saphyr::{LoadableYamlNode, Yaml};
 use serde_json::Value;
 
-const MONITORING: &str = include_str!("../../lock-runtime/docs/monitoring.md");
-const TROUBLESHOOTING: &str = include_str!("../../docs/troubleshooting.md");
-const RULES: &str = include_str!("../../docs/prometheus-rules.yml");
-const DASHBOARD: &str = include_str!("../../docs/grafana-dashboard.json");
+const OPERATING: &str = include_str!("../../lock-runtime/docs/operating.md");
+const RULES: &str = include_str!("../../lock-runtime/monitoring/prometheus-rules.yml");
+const DASHBOARD: &str = include_str!("../../lock-runtime/monitoring/grafana-dashboard.json");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -111,7 +110,7 @@ fn quoted(cell: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the rows of the first table after a heading.
 fn table(heading: &str) -> Vec<Vec<&'static str>> {
-    let (_, section) = MONITORING
+    let (_, section) = OPERATING
         .split_once(&format!("\n{heading}\n"))
         .expect("a section");
     let lines = section
@@ -319,7 +318,8 @@ fn every_warning_has_a_troubleshooting_entry() {
             warnings.extend(quoted(row[2]));
         }
     }
-    let entries: BTreeSet<_> = TROUBLESHOOTING
+    let (_, runbook) = OPERATING.split_once("\n## Warnings\n").expect("a section");
+    let entries: BTreeSet<_> = runbook
         .lines()
         .filter_map(|line| line.strip_prefix("### "))
         .collect();

@@ -1,19 +1,22 @@
 //! Checks the manual: links resolve, commands exist, examples are tested, and the README's example
-//! runs outside the workspace. The examples are compiled as doctests of the runtime and the
-//! harness.
+//! runs outside the workspace. The examples are compiled as doctests of the harness.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::process::{Pid, Signal, kill_process};
 use tests::monitor::{Executed, Monitor};
+use tests::process::Process;
 use tests::server::RedisServer;
-use tests::{TempDir, temp_dir};
+use tests::{PATIENCE, TempDir, eventually, temp_dir};
 
 const REFERENCE: &str = "lock-runtime/docs/redis_lock.md";
-/// The pages that are packaged and included in the API documentation.
-const PACKAGED: &str = "lock-runtime/docs";
+const TESTING: &str = "lock-runtime/docs/testing.md";
+/// The user's manual, which is packaged and included in the API documentation.
+const MANUAL: &str = "lock-runtime/docs";
 
 fn workspace() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -37,7 +40,7 @@ fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
 
 /// Returns the path and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
-    let folders = ["", "docs", "lock-macros", "lock-runtime", PACKAGED];
+    let folders = ["", "docs", "lock-macros", "lock-runtime", MANUAL];
     folders
         .iter()
         .flat_map(|folder| files(folder, "md"))
@@ -74,42 +77,13 @@ fn prose(page: &str) -> String {
         .join("\n")
 }
 
-/// Returns the targets of a page's inline links.
-fn inline_links(page: &str) -> Vec<String> {
+/// Returns the targets of a page's links.
+fn links(page: &str) -> Vec<String> {
     let prose = prose(page);
     prose
         .split("](")
         .skip(1)
         .filter_map(|rest| Some(rest.split_once(')')?.0.to_owned()))
-        .collect()
-}
-
-/// Returns a page's `[label]: target` link definitions, as a map from label to target.
-fn link_definitions(page: &str) -> BTreeMap<String, String> {
-    let prose = prose(page);
-    let definitions = prose
-        .lines()
-        .filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
-    definitions
-        .map(|(label, target)| (label.to_owned(), target.to_owned()))
-        .collect()
-}
-
-/// Returns the labels of a page's `[text][label]` links.
-fn used_labels(page: &str) -> BTreeSet<String> {
-    let without_code: String = prose(page).split('`').step_by(2).collect();
-    let labels = without_code
-        .split("][")
-        .skip(1)
-        .filter_map(|rest| rest.split_once(']'));
-    labels.map(|(label, _)| label.to_owned()).collect()
-}
-
-/// Returns the targets of a page's inline links and link definitions.
-fn links(page: &str) -> Vec<String> {
-    inline_links(page)
-        .into_iter()
-        .chain(link_definitions(page).into_values())
         .collect()
 }
 
@@ -168,52 +142,24 @@ fn links_and_anchors_resolve() {
     assert!(broken.is_empty(), "broken links: {broken:#?}");
 }
 
-/// Each link in a packaged page needs a target in `rustdoc-links.txt`, because rustdoc does not
-/// check relative links and would publish them as dead links.
+/// `tests/packaged-docs.sh` checks the rendered pages.
 #[test]
-fn packaged_pages_have_rustdoc_targets_for_all_links() {
-    let for_rustdoc = link_definitions(&read(format!("{PACKAGED}/rustdoc-links.txt")));
-    let mut all_labels = BTreeSet::new();
-    for path in files(PACKAGED, "md") {
-        let text = read(&path);
-        let page = path.display();
-        for link in inline_links(&text) {
-            let works_in_rustdoc = link.starts_with('#') || link.starts_with("https://");
+fn every_page_of_the_manual_is_rendered_and_listed() {
+    let rendered = read("lock-runtime/src/lib.rs");
+    let front_page = format!("{MANUAL}/crate.md");
+    for path in files(MANUAL, "md") {
+        let name = path.file_stem().unwrap().display();
+        assert!(
+            rendered.contains(&format!("page!(\"{name}\")")),
+            "rustdoc does not render {name}.md"
+        );
+        for index in ["README.md", "README.zh-CN.md", &front_page] {
             assert!(
-                works_in_rustdoc,
-                "{page}: write the link to {link} as [text][label]"
+                Path::new(index) == path || read(index).contains(&format!("{name}.md)")),
+                "{index} does not list {name}.md"
             );
         }
-        let definitions = link_definitions(&text);
-        let defined: BTreeSet<_> = definitions.keys().cloned().collect();
-        assert_eq!(
-            used_labels(&text),
-            defined,
-            "{page}: left: used labels, right: defined labels"
-        );
-        for (label, target) in definitions {
-            // A link to a packaged page must lead to the same page and section in rustdoc.
-            if let Some((name, anchor)) = target.split_once(".md")
-                && !name.contains('/')
-            {
-                let expected = match name {
-                    "redis_lock" => format!("macro@crate::redis_lock{anchor}"),
-                    _ => format!("crate::manual::{}{anchor}", name.replace('-', "_")),
-                };
-                assert_eq!(
-                    for_rustdoc.get(&label),
-                    Some(&expected),
-                    "{page}: [{label}]"
-                );
-            }
-            all_labels.insert(label);
-        }
     }
-    let redirected: BTreeSet<_> = for_rustdoc.into_keys().collect();
-    assert_eq!(
-        all_labels, redirected,
-        "left: labels of the pages, right: rustdoc-links.txt"
-    );
 }
 
 #[test]
@@ -268,8 +214,6 @@ fn every_rust_example_is_tested() {
         .collect();
     for (path, text) in pages() {
         let is_compiled = doctested.contains(&format!("\"{}\"", path.display()))
-            || path == Path::new(REFERENCE)
-            || path == Path::new("lock-runtime/docs/crate.md")
             || path == Path::new("README.zh-CN.md");
         for (language, code) in blocks(&text)
             .into_iter()
@@ -311,7 +255,8 @@ fn every_option_has_a_section_in_the_reference() {
 }
 
 #[test]
-fn packages_contain_licences_and_documentation() {
+fn packages_contain_licences_and_every_linked_page() {
+    let is_markdown = |file: &str| Path::new(file).extension().is_some_and(|end| end == "md");
     for package in ["lock-macros", "lock-runtime"] {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args([
@@ -337,22 +282,19 @@ fn packages_contain_licences_and_documentation() {
                 "{package} has a different {licence}"
             );
         }
-        for link in links(&read(folder.join("README.md"))) {
-            let (page, _) = link.split_once('#').unwrap_or((&link, ""));
-            assert!(
-                files.contains(page),
-                "{package} lacks {page}, which its README links to"
-            );
-        }
-        for rest in read(folder.join("src/lib.rs"))
-            .split("include_str!(\"../")
-            .skip(1)
-        {
-            let (page, _) = rest.split_once('"').expect("the path has a closing quote");
-            assert!(
-                files.contains(page),
-                "{package} lacks {page}, which rustdoc includes"
-            );
+        for page in files.iter().filter(|file| is_markdown(file)) {
+            let links = links(&read(folder.join(page)));
+            for link in links.iter().filter(|link| !link.starts_with("https://")) {
+                let target = link.split('#').next().unwrap_or_default();
+                let target = match target.strip_prefix("../") {
+                    Some(from_root) => from_root.into(),
+                    None => Path::new(page).with_file_name(target),
+                };
+                assert!(
+                    link.starts_with('#') || files.contains(target.to_str().unwrap()),
+                    "{package} lacks {link}, which its {page} links to"
+                );
+            }
         }
         for file in files {
             assert!(
@@ -379,6 +321,11 @@ impl ExternalCrate {
         let (dependencies, _) = manifest
             .split_once("[patch.crates-io]")
             .expect("the README has a patch");
+        // The build is offline, and the workspace does not download this crate's default features.
+        let dependencies = dependencies.replace(
+            r#"tracing-subscriber = "0.3""#,
+            r#"tracing-subscriber = { version = "0.3", default-features = false, features = ["fmt"] }"#,
+        );
         // Uses a path instead of the README's git URL, which `tests/install.sh` tests.
         let patch = format!("\n[patch.crates-io]\nlock-runtime = {{ path = {runtime:?} }}\n");
         // Concurrent test runs share the target directory, so the name must be unique.
@@ -390,10 +337,7 @@ impl ExternalCrate {
             dir: temp_dir(),
             name,
         };
-        external.write(
-            "Cargo.toml",
-            &(package + &adapt(dependencies.to_owned()) + &patch),
-        );
+        external.write("Cargo.toml", &(package + &adapt(dependencies) + &patch));
         // The build is offline, so it must use the versions that the workspace has downloaded.
         external.write("Cargo.lock", &read("Cargo.lock"));
         external
@@ -458,14 +402,27 @@ impl Drop for ExternalCrate {
 
 #[tokio::test]
 async fn readme_example_runs_outside_the_workspace() {
-    let server = RedisServer::start().await;
-    let example =
-        block_containing("README.md", "fn main()").replace("redis://127.0.0.1:6379", &server.url());
     for edition in ["2021", "2024"] {
+        let server = RedisServer::start().await;
+        let address = SocketAddr::from(([127, 0, 0, 1], tests::free_port()));
+        let example = block_containing("README.md", "fn main()")
+            .replace("redis://127.0.0.1:6379", &server.url())
+            .replace("127.0.0.1:3000", &address.to_string());
         let shop = ExternalCrate::new("readme", edition, |dependencies| dependencies);
         shop.write("src/main.rs", &example);
+        shop.cargo("build").await;
+        let program = format!("{}/debug/{}", ExternalCrate::TARGET, shop.name);
+        let service = Process::spawn_reading(&mut Command::new(program)).unwrap();
+        eventually("the service listens", PATIENCE, async || {
+            tokio::net::TcpStream::connect(address).await.is_ok()
+        })
+        .await;
+        let pay = async |id: u64| {
+            crate::frameworks::send(address, "POST", &format!("/orders/{id}/pay"), "").await
+        };
+
         let monitor = Monitor::attach(&server);
-        assert_eq!(shop.cargo("run").await, "paid order 123\n");
+        assert_eq!(pay(123).await, (200, "paid order 123".to_owned()));
         let uses_the_key =
             |command: &&Executed| command.args.contains(&"lock:order:123".to_owned());
         let wire = monitor.wire().await;
@@ -475,20 +432,34 @@ async fn readme_example_runs_outside_the_workspace() {
             .map(|command| &*command.args[0])
             .collect();
         assert_eq!(names, ["SET", "EVALSHA"]);
+
+        assert_eq!(pay(0).await.0, 404);
+        server.set_px("lock:order:123", "another", 60_000).await;
+        assert_eq!(pay(123).await.0, 409);
+        // Redis rejects every write, and the example's subscriber prints the warning.
+        server
+            .call::<()>(&["CONFIG", "SET", "maxmemory", "1"])
+            .await;
+        assert_eq!(pay(124).await.0, 503);
+        service.wait_for_line("outcome=\"unavailable\"").await;
+
+        let id = Pid::from_raw(service.id().try_into().unwrap()).unwrap();
+        kill_process(id, Signal::INT).unwrap();
+        assert!(service.wait(PATIENCE).await.success());
     }
 }
 
-/// Doctests do not run `#[tokio::test]` functions, so the example in `docs/testing.md` is run in a
+/// Doctests do not run `#[tokio::test]` functions, so the example in `testing.md` is run in a
 /// separate crate.
 #[tokio::test]
 async fn example_from_the_testing_page_passes_outside_the_workspace() {
-    let for_tests = block_containing("docs/testing.md", "[dev-dependencies]");
-    let shop = ExternalCrate::new("tests", "2024", |dependencies| {
-        format!("{dependencies}\n\n{for_tests}\n")
+    let for_tests = block_containing(TESTING, "[dev-dependencies]");
+    let shop = ExternalCrate::new("tests", "2024", |_| {
+        format!("[dependencies]\nlock-runtime = \"0.1\"\n\n{for_tests}\n")
     });
     shop.write(
         "tests/example.rs",
-        &block_containing("docs/testing.md", "#[tokio::test"),
+        &block_containing(TESTING, "#[tokio::test"),
     );
     shop.write("src/lib.rs", "");
     let output = shop.cargo("test").await;
@@ -499,10 +470,8 @@ async fn example_from_the_testing_page_passes_outside_the_workspace() {
 async fn renamed_lock_runtime_dependency_works_outside_the_workspace() {
     for edition in ["2021", "2024"] {
         let shop = ExternalCrate::new("renamed", edition, |dependencies| {
-            let renamed = dependencies.replace(
-                "lock-runtime = \"0.1\"",
-                r#"locks = { package = "lock-runtime", version = "0.1" }"#,
-            );
+            let renamed =
+                dependencies.replace("lock-runtime = {", r#"locks = { package = "lock-runtime","#);
             assert_ne!(renamed, dependencies);
             renamed
         });

@@ -1,5 +1,5 @@
-//! Runs the examples of `docs/recipes.md`, which are the files in `recipes/`. Also tests the
-//! manual's advice on ACLs for connection pools and on client disconnects in actix-web.
+//! Runs the manual's recipes, which are the files in `recipes/`. Also tests the manual's advice on
+//! ACLs for connection pools and on client disconnects in actix-web.
 
 use lock_runtime::LockManager;
 use tests::managers::patient;
@@ -66,6 +66,143 @@ mod wait_forever {
             .0
             .unwrap();
         assert_eq!(database.0.into_inner(), 1);
+    }
+}
+
+mod one_queued {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::{PATIENCE, eventually, two_processes, wait_until_queued};
+
+    include!("recipes/one_queued.rs");
+
+    /// Each rebuild continues until the test adds a permit.
+    struct Site {
+        started: AtomicUsize,
+        may_finish: tokio::sync::Semaphore,
+    }
+
+    impl Site {
+        async fn rebuild(&self) {
+            self.started.fetch_add(1, Ordering::Relaxed);
+            self.may_finish.acquire().await.unwrap().forget();
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_during_a_run_are_merged_into_one_later_run() {
+        let (server, one, other) = two_processes().await;
+        let site = Site {
+            started: 0.into(),
+            may_finish: tokio::sync::Semaphore::new(0),
+        };
+        let started = || site.started.load(Ordering::Relaxed);
+        let second = async {
+            eventually("the first run starts", PATIENCE, async || started() == 1).await;
+            request_rebuild(&other, &site).await
+        };
+        let others = async {
+            wait_until_queued(&server, "rebuild:running").await;
+            for locks in [&one, &other] {
+                assert!(!request_rebuild(locks, &site).await.unwrap());
+            }
+            assert_eq!(started(), 1);
+            site.may_finish.add_permits(2);
+        };
+        let (first, second, ()) = tokio::join!(request_rebuild(&one, &site), second, others);
+        assert!(first.unwrap() && second.unwrap());
+        assert_eq!(started(), 2);
+    }
+}
+
+mod stale_locks {
+    use super::{RedisServer, TTL, patient};
+
+    include!("recipes/stale_locks.rs");
+
+    #[tokio::test]
+    async fn only_the_dead_owners_unfinished_locks_are_removed() {
+        let server = RedisServer::start().await;
+        let url = server.url();
+        let dead = patient().owner("dead").connect(&url).await.unwrap();
+        let alive = patient().owner("alive").connect(&url).await.unwrap();
+        for request in [
+            dead.lock("order:1", TTL),
+            dead.lock_all(["stock:a", "stock:b"], TTL),
+            dead.lock("catalog", TTL).shared(),
+        ] {
+            drop(request.await.unwrap().detach());
+        }
+        let done = dead.lock("done", TTL).hold_at_least(TTL).await.unwrap();
+        done.release().await;
+        let _reader = alive.lock("catalog", TTL).shared().await.unwrap();
+        let _holder = alive.lock("order:2", TTL).await.unwrap();
+
+        assert!(clear_locks_of(&alive, "dead").await.unwrap());
+        let left = alive.list("*").await.unwrap().locks;
+        let left: Vec<_> = left.iter().map(|lock| (&*lock.key, lock.count)).collect();
+        assert_eq!(
+            left,
+            [("lock:catalog", 1), ("lock:done", 1), ("lock:order:2", 1)]
+        );
+    }
+}
+
+mod run_to_completion {
+    use std::sync::Arc;
+
+    use axum::{extract::State, routing::post};
+    use lock_runtime::{LockError, redis_lock};
+    use tests::poll::poll_once;
+    use tokio::io::AsyncWriteExt;
+    use tokio::sync::Notify;
+
+    use super::{PATIENCE, clock};
+
+    include!("recipes/run_to_completion.rs");
+
+    #[derive(Default)]
+    struct Shop {
+        started: Notify,
+        may_finish: Notify,
+    }
+
+    impl Shop {
+        #[redis_lock(key = "order:7", ttl = "60s")]
+        async fn pay(&self) -> Result<(), LockError> {
+            self.started.notify_one();
+            self.may_finish.notified().await;
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn method_keeps_its_lock_after_the_client_has_left_and_the_server_has_stopped() {
+        let (locks, shop) = (LockManager::in_memory(), Arc::<Shop>::default());
+        let pay = async |State(shop): State<Arc<Shop>>| shop.pay().await;
+        let routes = Router::new().route("/", post(pay)).with_state(shop.clone());
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let request = b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        client.write_all(request).await.unwrap();
+        let in_client = shop.clone();
+        let disconnected = async move {
+            in_client.started.notified().await;
+            drop(client);
+        };
+        // The server stops only after it has dropped the request.
+        let server = axum::serve(listener, with_layers(routes, &locks));
+        let server = server.with_graceful_shutdown(disconnected).into_future();
+        clock::timeout(PATIENCE, server).await.unwrap().unwrap();
+
+        let mut finished = std::pin::pin!(wait_for_requests());
+        assert!(poll_once(finished.as_mut()).is_pending());
+        assert!(locks.inspect("order:7").await.unwrap().is_some());
+        shop.may_finish.notify_one();
+        clock::timeout(PATIENCE, finished).await.unwrap();
+        assert!(locks.inspect("order:7").await.unwrap().is_none());
     }
 }
 
@@ -400,6 +537,27 @@ mod pool_acl {
         server
             .call::<()>(&line.split(' ').collect::<Vec<_>>())
             .await;
+    }
+
+    /// A manager that connects by URL can load scripts instead, but one on a user-supplied
+    /// connection cannot.
+    #[tokio::test]
+    async fn only_user_supplied_connections_need_eval() {
+        let server = RedisServer::start().await;
+        apply(&server, "### Exclusive locks").await;
+        server
+            .call::<()>(&["ACL", "SETUSER", "locks", "-eval"])
+            .await;
+        let url = server.url_with("locks", "password");
+        let client = redis::Client::open(&*url).unwrap();
+        let supplied = patient().build_on(tests::managers::patient_connection(&client).await);
+        let error = supplied.lock("order:7", TTL).await.unwrap_err();
+        assert!(error.to_string().contains("NOPERM"), "{error}");
+
+        let by_url = patient().connect(&url).await.unwrap();
+        let guard = by_url.lock("order:7", TTL).await.unwrap();
+        guard.extend(TTL * 2).await.unwrap();
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
 
     #[tokio::test]

@@ -1,9 +1,11 @@
 //! Startup and shutdown: a service can start while Redis is down, and loses no work when it is
 //! terminated.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockErrorKind, StoreErrorKind, redis_lock, set_global_manager};
+use lock_runtime::{
+    LockError, LockErrorKind, LockManager, StoreErrorKind, redis_lock, set_global_manager,
+};
 use tests::events;
 use tests::managers::{both, patient, patient_connection};
 use tests::poll::poll_once;
@@ -14,11 +16,11 @@ use tests::{PATIENCE, eventually};
 
 const TTL: Duration = Duration::from_secs(60);
 
-// The files in `shutdown/` are the examples of `docs/startup-and-shutdown.md`.
+// The files in `shutdown/` are the examples of the manual's `web-services.md`.
 include!("shutdown/signal.rs");
 
-/// Sends SIGTERM to a real process. A body that holds its lock finishes, a waiter fails
-/// immediately, and no key remains (guarantees 3 and 5).
+/// Sends SIGTERM to a real process. Every accepted request finishes, even if it is still waiting for
+/// its lock or needs a second one, and no key remains (guarantees 3 and 5).
 mod sigterm {
     use std::future::Future;
     use std::net::SocketAddr;
@@ -32,6 +34,7 @@ mod sigterm {
     const URL: &str = "LOCK_RUNTIME_TEST_URL";
     /// The body of `pay` keeps running until the test creates this Redis key.
     const FINISH_KEY: &str = "finish";
+    const TERMINATED: &str = "received SIGTERM";
 
     type Done = Result<(), Box<dyn std::error::Error>>;
 
@@ -44,20 +47,18 @@ mod sigterm {
         while !server.exists::<_, bool>(FINISH_KEY).await.unwrap() {
             tests::clock::sleep(Duration::from_millis(5)).await;
         }
+        take_from_stock().await?;
         Ok(format!("paid {order_id}"))
+    }
+
+    #[redis_lock(key = "stock", ttl = "60s", wait = "60s")]
+    async fn take_from_stock() -> Result<(), LockError> {
+        Ok(())
     }
 
     async fn log_and_pay(name: &str, order_id: u64) -> Result<String, LockError> {
         println!("requested by {name}");
         pay(order_id).await
-    }
-
-    /// Returns `true` if the manager's shutdown caused the error. The test services map only these
-    /// errors to HTTP 503 or gRPC `Unavailable`.
-    fn is_unavailable(error: &LockError) -> bool {
-        error
-            .store_error()
-            .is_some_and(|cause| cause.kind() == StoreErrorKind::ShutDown)
     }
 
     mod with_axum {
@@ -68,18 +69,14 @@ mod sigterm {
         use axum::routing::post;
         use tokio::net::TcpListener;
 
-        use super::super::{LockManager, drain, terminated};
+        use super::super::{Duration, LockManager, terminated};
 
         include!("shutdown/axum.rs");
 
         async fn pay(Path((name, order_id)): Path<(String, u64)>) -> Result<String, StatusCode> {
-            super::log_and_pay(&name, order_id).await.map_err(|error| {
-                if super::is_unavailable(&error) {
-                    StatusCode::SERVICE_UNAVAILABLE
-                } else {
-                    StatusCode::CONFLICT
-                }
-            })
+            super::log_and_pay(&name, order_id)
+                .await
+                .map_err(|_| StatusCode::CONFLICT)
         }
 
         pub(super) async fn run(locks: LockManager) -> super::Done {
@@ -101,7 +98,7 @@ mod sigterm {
 
         use actix_web::{App, HttpResponse, HttpServer, web};
 
-        use super::super::{LockManager, drain};
+        use super::super::LockManager;
 
         include!("shutdown/actix.rs");
 
@@ -109,9 +106,6 @@ mod sigterm {
             let (name, order_id) = path.into_inner();
             match super::log_and_pay(&name, order_id).await {
                 Ok(paid) => HttpResponse::Ok().body(paid),
-                Err(error) if super::is_unavailable(&error) => {
-                    HttpResponse::ServiceUnavailable().finish()
-                }
                 Err(_) => HttpResponse::Conflict().finish(),
             }
         }
@@ -136,7 +130,7 @@ mod sigterm {
         use tonic::transport::Server;
         use tonic::{Request, Response, Status};
 
-        use super::super::{LockManager, drain, terminated};
+        use super::super::{Duration, LockManager, terminated};
         use crate::frameworks::tonic_service::{Orders, OrdersServer};
 
         include!("shutdown/tonic.rs");
@@ -151,7 +145,6 @@ mod sigterm {
                 let order_id = request.get_ref() % 100;
                 match super::log_and_pay(&format!("call {name}"), order_id).await {
                     Ok(_) => Ok(Response::new(order_id)),
-                    Err(error) if super::is_unavailable(&error) => Err(Status::unavailable("")),
                     Err(_) => Err(Status::aborted("")),
                 }
             }
@@ -172,12 +165,11 @@ mod sigterm {
     mod with_a_worker {
         use std::error::Error;
         use std::pin::pin;
-        use std::time::Duration;
 
         use lock_runtime::LockError;
         use tokio::sync::mpsc::{self, Receiver};
 
-        use super::super::{LockManager, drain, terminated};
+        use super::super::{Duration, LockManager, terminated};
         use super::SERVICE;
 
         include!("shutdown/worker.rs");
@@ -207,6 +199,11 @@ mod sigterm {
         let main = async {
             let locks = patient().connect(&url).await?;
             set_global_manager(locks.clone())?;
+            let signal = terminated();
+            tokio::spawn(async {
+                signal.await;
+                println!("{TERMINATED}");
+            });
             match &*service {
                 "axum" => with_axum::run(locks).await,
                 "actix" => with_actix::run(locks).await,
@@ -240,13 +237,12 @@ mod sigterm {
         service: &str,
         call: impl Fn(SocketAddr, &'static str) -> F,
         paid: T,
-        rejected: T,
     ) where
         T: std::fmt::Debug + PartialEq + 'static,
         F: Future<Output = T> + 'static,
     {
         LocalSet::new()
-            .run_until(terminate_during_two_calls(service, call, paid, rejected))
+            .run_until(terminate_during_two_calls(service, call, paid))
             .await;
     }
 
@@ -254,7 +250,6 @@ mod sigterm {
         service: &str,
         call: impl Fn(SocketAddr, &'static str) -> F,
         paid: T,
-        rejected: T,
     ) where
         T: std::fmt::Debug + PartialEq + 'static,
         F: Future<Output = T> + 'static,
@@ -267,13 +262,14 @@ mod sigterm {
         let second = spawn_local(call(address, "2"));
         child.wait_for_line("requested by call 2").await;
         child.terminate();
-        assert_eq!(second.await.unwrap(), rejected);
+        child.wait_for_line(TERMINATED).await;
         assert!(
             server.exists("lock:order:7").await,
             "the first call should still hold the lock"
         );
         server.set(FINISH_KEY, "").await;
         assert_eq!(first.await.unwrap(), paid);
+        assert_eq!(second.await.unwrap(), paid);
         assert_exits_without_keys(&server, &child).await;
     }
 
@@ -282,29 +278,17 @@ mod sigterm {
     }
 
     #[tokio::test]
-    async fn axum_lets_the_holder_finish_and_rejects_the_waiter_on_sigterm() {
-        assert_graceful_shutdown(
-            "axum",
-            post,
-            (200, "paid 7".to_owned()),
-            (503, String::new()),
-        )
-        .await;
+    async fn axum_finishes_accepted_requests_after_sigterm() {
+        assert_graceful_shutdown("axum", post, (200, "paid 7".to_owned())).await;
     }
 
     #[tokio::test]
-    async fn actix_lets_the_holder_finish_and_rejects_the_waiter_on_sigterm() {
-        assert_graceful_shutdown(
-            "actix",
-            post,
-            (200, "paid 7".to_owned()),
-            (503, String::new()),
-        )
-        .await;
+    async fn actix_finishes_accepted_requests_after_sigterm() {
+        assert_graceful_shutdown("actix", post, (200, "paid 7".to_owned())).await;
     }
 
     #[tokio::test]
-    async fn tonic_lets_the_holder_finish_and_rejects_the_waiter_on_sigterm() {
+    async fn tonic_finishes_accepted_requests_after_sigterm() {
         let call = async |address: SocketAddr, name: &'static str| {
             let endpoint = tonic::transport::Endpoint::new(format!("http://{address}")).unwrap();
             let mut channel = None;
@@ -319,7 +303,7 @@ mod sigterm {
                 .await
                 .map_err(|(code, _)| code)
         };
-        assert_graceful_shutdown("tonic", call, Ok(7), Err(tonic::Code::Unavailable)).await;
+        assert_graceful_shutdown("tonic", call, Ok(7)).await;
     }
 
     #[tokio::test]
@@ -327,6 +311,7 @@ mod sigterm {
         let (server, child) = start("worker").await;
         child.wait_for_line("paying 7").await;
         child.terminate();
+        child.wait_for_line(TERMINATED).await;
         server.set(FINISH_KEY, "").await;
         child.wait_for_line("paid 7").await;
         assert_exits_without_keys(&server, &child).await;
@@ -337,22 +322,6 @@ mod sigterm {
         let (server, child) = start("worker with one job").await;
         server.set(FINISH_KEY, "").await;
         child.wait_for_line("paid 7").await;
-        assert_exits_without_keys(&server, &child).await;
-    }
-
-    #[tokio::test]
-    async fn worker_stops_waiting_for_a_lock_on_sigterm() {
-        let (server, child) = start("worker").await;
-        server
-            .set_px("lock:order:7", "another process", 60_000)
-            .await;
-        child.wait_for_line("requested by the worker").await;
-        child.terminate();
-        child.wait_for_line("order 7 was not shipped: ").await;
-        assert!(
-            server.del("lock:order:7").await,
-            "the other process's lock should remain"
-        );
         assert_exits_without_keys(&server, &child).await;
     }
 }

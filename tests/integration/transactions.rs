@@ -1,4 +1,4 @@
-//! Checks the advice of `docs/transactions.md` against `SQLite`.
+//! Checks the advice of the manual's `orders.md` on transactions against `SQLite`.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -27,7 +27,7 @@ async fn approved(_id: u64, _left: i64) -> Result<(), AppError> {
     Ok(())
 }
 
-// The examples of `docs/transactions.md`.
+// The examples of the manual's `orders.md`.
 include!("transactions/withdraw.rs");
 include!("transactions/deposit.rs");
 

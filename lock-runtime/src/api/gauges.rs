@@ -29,7 +29,7 @@ pub(crate) fn include(registry: &Arc<Registry>) {
 ///
 /// For each function, the gauges report how many locks this process holds, how many calls are
 /// waiting, and the age of the oldest of each. They cover all managers. The manual
-/// [lists their names](crate::manual::monitoring#metrics).
+/// [lists their names](crate::manual::operating#metrics).
 ///
 /// The gauges change only when this function is called, so call it before each scrape or every few
 /// seconds. It does not contact Redis, and takes less than 1 µs per lock or waiting call.

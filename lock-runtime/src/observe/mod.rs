@@ -1,6 +1,6 @@
 //! Log events, spans and metrics. Only this module defines event fields and metric labels.
 //!
-//! The names are documented in `lock-runtime/docs/monitoring.md` and do not change within a major
+//! The names are documented in `lock-runtime/docs/operating.md` and do not change within a major
 //! version.
 //!
 //! Tracing subscribers and metrics recorders are application code and may panic. Only this module

@@ -67,7 +67,7 @@ async fn run_reports_like_the_attribute() {
 /// Renaming an alert would break the routing and silencing rules of users.
 #[test]
 fn alert_rules_keep_their_names() {
-    let rules = include_str!("../../../docs/prometheus-rules.yml");
+    let rules = include_str!("../../../lock-runtime/monitoring/prometheus-rules.yml");
     for name in [
         "RedisLockUnavailable",
         "RedisLockNeverAvailable",

@@ -7,7 +7,7 @@ async fn before(locks: &rslock::LockManager, id: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[lock_runtime::redis_lock(key = "order:<id>", ttl = "30s", wait = "500ms")]
+#[lock_runtime::redis_lock(key = "order:<id>", ttl = "30s", wait = "500ms", on_cancel = finish)]
 async fn after(id: u64) -> anyhow::Result<()> {
     println!("paying {id}");
     Ok(())

@@ -6,7 +6,7 @@ async fn pay_order(redis: &mut MultiplexedConnection, id: u64, token: &str) -> a
     let key = format!("lock:order:{id}");
     let acquired: bool = redis::cmd("SET").arg(&key).arg(token).arg("NX").arg("PX").arg(30_000).query_async(redis).await?;
     anyhow::ensure!(acquired, "busy");
-    let result = charge(id).await; // a panic or cancellation here skips the release
+    let result = charge(id).await; // a panic here skips the release
     Script::new(RELEASE).key(&key).arg(token).invoke_async::<()>(redis).await?; // an error here hides the result
     result
 }

@@ -1,5 +1,4 @@
 async fn serve(listener: TcpListener, app: axum::Router, locks: LockManager) -> Result<(), Box<dyn Error>> {
-    let drained = tokio::spawn(drain(locks));
     axum::serve(listener, app).with_graceful_shutdown(terminated()).await?;
-    Ok(drained.await??)
+    Ok(locks.shutdown(Duration::from_secs(10)).await?)
 }

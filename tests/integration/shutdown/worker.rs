@@ -1,5 +1,4 @@
 async fn work(mut jobs: Receiver<u64>, locks: LockManager) -> Result<(), Box<dyn Error>> {
-    tokio::spawn(drain(locks.clone()));
     let mut stop = pin!(terminated());
     loop {
         let job = tokio::select! { // stop only between jobs
@@ -11,5 +10,5 @@ async fn work(mut jobs: Receiver<u64>, locks: LockManager) -> Result<(), Box<dyn
             println!("order {order_id} was not shipped: {error}");
         }
     }
-    Ok(locks.shutdown(Duration::from_secs(5)).await?)
+    Ok(locks.shutdown(Duration::from_secs(10)).await?)
 }

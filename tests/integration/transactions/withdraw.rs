@@ -1,4 +1,4 @@
-#[redis_lock(key = "account:<id>", ttl = "30s", wait = "5s", on_lost = cancel)]
+#[redis_lock(key = "account:<id>", ttl = "30s", wait = "5s", on_lost = cancel, on_cancel = hold)]
 async fn withdraw(db: &mut Connection, id: u64, cents: i64) -> Result<i64, AppError> {
     let transaction = db.transaction()?; // rolled back if dropped
     let left = balance(&transaction, id)? - cents;

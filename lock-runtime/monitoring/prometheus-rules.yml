@@ -1,5 +1,5 @@
 # Prometheus alert rules for the lock metrics. Add this file to `rule_files`. The rules need the histogram buckets listed in
-# lock-runtime/docs/monitoring.md, and docs/troubleshooting.md explains what to do about each alert.
+# lock-runtime/docs/operating.md. Each `runbook` names a page of the manual, which is also in the API documentation.
 #
 # A counter has no series until its first increment, so `increase` misses that increment. The `unless last_over_time(…)` clauses
 # detect it. They have two limits: after a scrape gap of more than 5 minutes, old increments are reported again; and if a restarted
@@ -13,7 +13,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }} cannot acquire locks because Redis is unavailable"
-          runbook: "docs/troubleshooting.md#unavailable"
+          runbook: "lock-runtime/docs/operating.md#unavailable"
 
       # For services that lock too rarely for the rule above. Keep the 30-minute window longer than the interval between calls.
       - alert: RedisLockNeverAvailable
@@ -27,7 +27,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }} found Redis unavailable on every lock attempt in the last 30 minutes"
-          runbook: "docs/troubleshooting.md#unavailable"
+          runbook: "lock-runtime/docs/operating.md#unavailable"
 
       - alert: RedisLockOverrun
         expr: |
@@ -37,7 +37,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.function }} no longer held lock {{ $labels.template }} when it finished"
-          runbook: "docs/troubleshooting.md#held_by_other"
+          runbook: "lock-runtime/docs/operating.md#held_by_other"
 
       - alert: RedisLockReleaseUnknown
         expr: |
@@ -47,7 +47,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Redis did not confirm that {{ $labels.function }} released or retained lock {{ $labels.template }}"
-          runbook: "docs/troubleshooting.md#unknown"
+          runbook: "lock-runtime/docs/operating.md#unknown"
 
       - alert: RedisLockLost
         expr: |
@@ -57,7 +57,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.function }} lost lock {{ $labels.template }} while running ({{ $labels.outcome }})"
-          runbook: "docs/troubleshooting.md#{{ $labels.outcome }}"
+          runbook: "lock-runtime/docs/operating.md#{{ $labels.outcome }}"
 
       - alert: RedisLockMistake
         expr: |
@@ -67,7 +67,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.function }} cannot acquire lock {{ $labels.template }} because of a usage error ({{ $labels.outcome }})"
-          runbook: "docs/troubleshooting.md#{{ $labels.outcome }}"
+          runbook: "lock-runtime/docs/operating.md#{{ $labels.outcome }}"
 
       - alert: RedisLockTtlTight
         expr: histogram_quantile(0.99, sum by (job, template, function, le) (rate(redis_lock_ttl_share_bucket[1h]))) > 0.8
@@ -85,21 +85,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanizePercentage }} of calls to {{ $labels.function }} find lock {{ $labels.template }} busy"
-          runbook: "docs/waiting.md"
+          runbook: "lock-runtime/docs/leases.md#waiting"
 
       - alert: RedisLockHeldForLong
         expr: max by (job, template, function) (redis_lock_oldest_held_seconds) > 900
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.function }} has held lock {{ $labels.template }} for {{ $value | humanizeDuration }}"
-          runbook: "docs/troubleshooting.md#still_held"
+          runbook: "lock-runtime/docs/operating.md#still_held"
 
       - alert: RedisLockWaitedForLong
         expr: max by (job, template, function) (redis_lock_oldest_waiting_seconds) > 60
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.function }} has waited for lock {{ $labels.template }} for {{ $value | humanizeDuration }}"
-          runbook: "docs/troubleshooting.md#still_held"
+          runbook: "lock-runtime/docs/operating.md#still_held"
 
       - alert: RedisLockThreadFailed
         expr: |
@@ -109,4 +109,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }} cannot start the background thread that renews locks"
-          runbook: "docs/troubleshooting.md#no_thread"
+          runbook: "lock-runtime/docs/operating.md#no_thread"

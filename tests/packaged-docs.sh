@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# Builds the API documentation from the packages that would be published, outside the checkout, as docs.rs does. Checks
+# that it has every page of the manual and that every link leads to an existing page and heading.
+#
+# Uses the working tree, including uncommitted changes. Requires Python 3.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+root=$PWD
+
+build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
+# This profile matches that of the workspace's dependencies, so that cargo can reuse them.
+export CARGO_TARGET_DIR=$build CARGO_PROFILE_DEV_DEBUG=false
+
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+
+rm -rf "$build/package" "$build/doc/lock_runtime"
+cargo package --quiet -p lock-macros -p lock-runtime --locked --allow-dirty --no-verify
+for package in lock-macros lock-runtime; do
+    mkdir "$scratch/$package"
+    tar -x -m -f "$build/package/$package"-*.crate -C "$scratch/$package" --strip-components 1
+done
+
+cd "$scratch/lock-runtime"
+# tls-rustls-aws-lc is left out, because it compiles a large C library and adds no item.
+RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --lib --features actix,axum,cli,metrics,tls-native,tonic \
+    --config 'patch.crates-io.lock-macros.path = "../lock-macros"'
+
+python3 "$root/tests/doc_links.py" "$root/lock-runtime/docs" "$build/doc/lock_runtime"
