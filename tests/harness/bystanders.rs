@@ -3,15 +3,10 @@
 //!
 //! 1. A call fails with `Busy` only if one of its keys has a conflicting holder, or an earlier
 //!    waiter that is about to acquire it.
-//! 2. A caller does not wait for more than a second while none of its keys has a holder.
+//! 2. A caller does not wait for longer than a given limit while none of its keys has a holder.
 //!
-//! Both checks allow for two intended behaviours of the wait queue:
-//!
-//! - A call for a read lock or a permit does not overtake a caller that is waiting for the current
-//!   holders to release the lock.
-//! - After a multi-key waiter has reached the head of one key's queue, it may keep its keys
-//!   reserved for up to [`RESERVATION`] while it waits for the rest. This does not apply once a
-//!   single holder has blocked that waiter for longer than the reservations can last.
+//! A call for a read lock or a permit need not overtake a caller that is waiting for the current
+//! holders to release the lock.
 //!
 //! Callers cannot see when Redis executes a request, so the checks extend the time for which each
 //! call held or waited for a lock by [`MARGIN`]. They also skip every *disturbance*: a period in
@@ -30,8 +25,7 @@ use crate::history::Mode;
 /// The tolerance that the checks add to each recorded hold and wait, because requests and
 /// notifications can be in flight for this long on a busy machine.
 pub const MARGIN: Duration = Duration::from_millis(300);
-/// The longest time for which a free lock can be reserved for a waiter. It is also the limit on how
-/// long a lock may have no holder while a caller waits for it.
+/// The longest time for which a free lock can be reserved for a waiter.
 pub const RESERVATION: Duration = Duration::from_secs(1);
 /// The interval at which the checks sample the history. It is shorter than [`MARGIN`], so the
 /// samples include every holder.
@@ -91,9 +85,10 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Finds the calls in `history` that were rejected or delayed without a reason.
+/// Finds the calls in `history` that were rejected or delayed without a reason. A caller may wait
+/// for `longest_idle` while its keys have no holder.
 #[must_use]
-pub fn check(history: &CallHistory) -> Verdict {
+pub fn check(history: &CallHistory, longest_idle: Duration) -> Verdict {
     let timeline = Timeline::new(history);
     let mut verdict = Verdict::default();
     for call in &history.calls {
@@ -110,7 +105,7 @@ pub fn check(history: &CallHistory) -> Verdict {
                 call: call.clone(),
             });
         }
-        if let Some(idle) = timeline.excessive_delay(call) {
+        if let Some(idle) = timeline.excessive_delay(call, longest_idle) {
             verdict.findings.push(Finding {
                 harm: Harm::Delayed(idle),
                 call: call.clone(),
@@ -315,22 +310,22 @@ impl<'a> Timeline<'a> {
                 || self.is_blocked(call, at)
                 || self.is_due_to_another(call, at)
                 || self.is_behind_a_writer(call, at)
-                || self.is_held_back(call, at)
         })
     }
 
     /// Returns the longest time for which `call` waited while its keys had no holder, if that time
-    /// exceeds the limit (check 2 in the module docs).
-    fn excessive_delay(&self, call: &Call) -> Option<Duration> {
-        let limit = RESERVATION + MARGIN;
+    /// exceeds `limit` (check 2 in the module docs).
+    fn excessive_delay(&self, call: &Call, limit: Duration) -> Option<Duration> {
         if call.decided <= call.called + limit {
             return None;
         }
         let mut idle_since = call.called;
         let mut longest = Duration::ZERO;
         for at in instants(call.called, call.decided) {
-            let has_holder = || self.rivals(call, at).any(|other| may_hold(other, at));
-            if self.is_disturbed(at) || has_holder() || self.is_held_back(call, at) {
+            // The margin extends only the end of each hold, so that a gap gets it once.
+            let holds = |other: &Call| other.decided <= at && may_hold(other, at);
+            let has_holder = || self.rivals(call, at).any(holds);
+            if self.is_disturbed(at) || has_holder() {
                 idle_since = at;
             }
             longest = longest.max(at.saturating_sub(idle_since));
@@ -366,50 +361,5 @@ impl<'a> Timeline<'a> {
                     && self.is_full(key, other, at)
             })
         })
-    }
-
-    fn is_held_back(&self, call: &Call, at: Duration) -> bool {
-        self.rivals(call, at)
-            .any(|other| other.keys.len() > 1 && may_wait(other, at) && self.has_a_turn(other, at))
-    }
-
-    /// Returns whether a multi-key waiter may have keys reserved at the time `at`, because it
-    /// recently became the first waiter in the queue of one of its keys.
-    ///
-    /// The history does not record queue positions, so this assumes that the waiter became first in
-    /// the queue whenever one of its keys was released during its wait.
-    fn has_a_turn(&self, waiter: &Call, at: Duration) -> bool {
-        waiter.keys.iter().any(|key| {
-            let calls = self
-                .calls(key, waiter.called, at)
-                .filter(|other| !std::ptr::eq(*other, waiter));
-            let holders = calls.filter(|other| other.outcome == Outcome::Granted);
-            holders
-                .map(|holder| holder.ended)
-                .filter(|released| *released <= at + MARGIN)
-                .any(|released| {
-                    // The multi-key waiters of this key get their reservations one after another,
-                    // so allow one `RESERVATION` for each of them.
-                    let queued = self
-                        .calls(key, released, released)
-                        .filter(|other| may_wait(other, released));
-                    let turns = queued.filter(|other| other.keys.len() > 1).count().max(1);
-                    let allowance = RESERVATION * u32::try_from(turns).unwrap_or(u32::MAX) + MARGIN;
-                    at <= released + allowance
-                        && self.blocked_by_one_hold(waiter, at) <= RESERVATION + allowance
-                })
-        })
-    }
-
-    /// Returns the longest time for which any one current holder has been blocking `waiter`.
-    fn blocked_by_one_hold(&self, waiter: &Call, at: Duration) -> Duration {
-        let holders = self
-            .rivals(waiter, at)
-            .filter(|other| may_hold(other, at) && at < other.ended);
-        let blockers = holders.filter(|holder| excludes(holder, waiter));
-        blockers
-            .map(|holder| at.saturating_sub(holder.decided.max(waiter.called)))
-            .max()
-            .unwrap_or_default()
     }
 }

@@ -10,6 +10,8 @@ use tests::call_log::{Call, CallHistory, CallLog, Outcome};
 use tests::history::Mode;
 use tests::temp_dir;
 
+const LONGEST_IDLE: Duration = Duration::from_millis(1300);
+
 fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
@@ -64,7 +66,7 @@ fn harms(calls: &[Call]) -> Vec<Harm> {
         calls: calls.to_vec(),
         disturbances: Vec::new(),
     };
-    check(&history)
+    check(&history, LONGEST_IDLE)
         .findings
         .iter()
         .map(|finding| finding.harm)
@@ -172,49 +174,7 @@ fn checker_reports_a_free_key_reserved_by_a_blocked_multi_key_waiter() {
 }
 
 #[test]
-fn checker_lets_a_multi_key_waiter_reserve_a_released_key_for_one_second() {
-    let with = |bystander| {
-        [
-            holder("a", 0, 9000),
-            holder("b", 1, 1500),
-            waiter("ab", 1000, 8000),
-            bystander,
-        ]
-    };
-    assert_eq!(harms(&with(refused("b", 2400))), []);
-    assert_eq!(harms(&with(refused("b", 2900))), [Harm::Refused]);
-}
-
-#[test]
-fn checker_lets_two_multi_key_waiters_reserve_a_released_key_for_two_seconds() {
-    let with = |bystander| {
-        let waiters = [waiter("ab", 1000, 8000), waiter("bc", 1001, 8000)];
-        [
-            &[holder("ac", 0, 9000), holder("b", 1, 1500), bystander][..],
-            &waiters,
-        ]
-        .concat()
-    };
-    assert_eq!(harms(&with(refused("b", 3400))), []);
-    assert_eq!(harms(&with(refused("b", 3900))), [Harm::Refused]);
-}
-
-#[test]
-fn checker_reports_a_reservation_by_a_multi_key_waiter_long_blocked_by_one_holder() {
-    let with = |blocker| {
-        [
-            blocker,
-            holder("b", 1, 5000),
-            waiter("ab", 1000, 8000),
-            refused("b", 5500),
-        ]
-    };
-    assert_eq!(harms(&with(holder("a", 4900, 9000))), []);
-    assert_eq!(harms(&with(holder("a", 0, 9000))), [Harm::Refused]);
-}
-
-#[test]
-fn checker_reports_a_call_that_waits_well_over_a_second_for_a_free_lock() {
+fn checker_reports_a_call_that_waits_too_long_for_a_free_lock() {
     assert_eq!(
         harms(&[
             holder("a", 0, 3000),
@@ -248,10 +208,11 @@ fn checker_ignores_calls_during_and_just_after_faults() {
         refused("b", 5000),
         refused("b", 5500),
     ];
-    let verdict = check(&CallHistory {
+    let history = CallHistory {
         calls,
         disturbances: vec![ms(3000)..ms(4000), ms(2000)..ms(3000)],
-    });
+    };
+    let verdict = check(&history, LONGEST_IDLE);
     let harmed: Vec<_> = verdict
         .findings
         .iter()

@@ -1,9 +1,5 @@
-//! A random workload in which the wait queue must not refuse or delay a caller whose keys are free
-//! (guarantees 4 and 10).
-//!
-//! The keys form independent groups. In each group one key is held for a long time, while several
-//! managers make calls in every mode on overlapping keys. `BYSTANDERS_SEED=N` selects another
-//! workload.
+//! Random workloads in which the wait queue must not refuse or delay a caller whose keys are free
+//! (guarantees 4 and 10). `BYSTANDERS_SEED=N` selects other workloads.
 
 use std::env;
 use std::time::Duration;
@@ -20,10 +16,12 @@ use tests::random::Random;
 use tests::server::RedisServer;
 use tests::temp_dir;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const TTL: Duration = Duration::from_secs(120);
 const MANAGERS: usize = 6;
+/// How long a caller may wait for keys that have no holder, beyond the checker's margin for load.
+const LONGEST_IDLE: Duration = Duration::from_millis(400);
 const LONG_HOLD: Duration = Duration::from_secs(4);
 /// How long the workload keeps starting new calls. This is longer than `LONG_HOLD`, so that some
 /// new calls compete with the waiters that queued up while a key was held for `LONG_HOLD`.
@@ -36,9 +34,8 @@ const WAITS_MS: [u64; 6] = [0, 0, 100, 500, 2000, 3000];
 const GROUPS: [(u64, u64); 3] = [(2, 40), (6, 150), (24, 400)];
 const KEYS_PER_GROUP: u64 = 8;
 
-/// The test repeats the workload, up to `MAX_ROUNDS` times, until this many calls have been
-/// checked. One run of the workload makes about 1,700 calls, but calls made while the machine
-/// stalls cannot be checked.
+/// A test repeats its workload, up to `MAX_ROUNDS` times, until this many calls have been checked.
+/// Calls made while the machine stalls cannot be checked.
 const ENOUGH_CALLS: usize = 1000;
 const MAX_ROUNDS: u64 = 4;
 
@@ -225,7 +222,9 @@ impl Caller {
     }
 }
 
-async fn run_workload(callers: &[Caller], seed: u64, round: u64) {
+/// The keys form independent groups. In each group one key is held for a long time, while several
+/// managers make calls in every mode on overlapping keys.
+async fn calls_beside_long_holds(callers: &[Caller], seed: u64, round: u64) {
     let mut calls = JoinSet::new();
     let pauses = GROUPS
         .into_iter()
@@ -247,8 +246,49 @@ async fn run_workload(callers: &[Caller], seed: u64, round: u64) {
     calls.join_all().await;
 }
 
+/// In each group of two keys, every manager has tasks that loop over calls for one key, the other,
+/// or both.
+async fn mixed_loops(callers: &[Caller], seed: u64, round: u64) {
+    const PAIRS: u64 = 3;
+    const TASKS: usize = 3;
+    let end = Instant::now() + LENGTH;
+    let mut tasks = JoinSet::new();
+    for pair in round * PAIRS..(round + 1) * PAIRS {
+        let choices = [
+            vec![pair * 2],
+            vec![pair * 2 + 1],
+            vec![pair * 2, pair * 2 + 1],
+        ];
+        for caller in callers.iter().flat_map(|caller| [caller; TASKS]) {
+            let mut random = Random::new(seed, round * 1000 + tasks.len() as u64);
+            let (caller, choices) = (caller.clone(), choices.clone());
+            tasks.spawn(async move {
+                while Instant::now() < end {
+                    let plan = Plan {
+                        keys: choices[random.index(choices.len())].clone(),
+                        wait: Duration::from_secs(2),
+                        ..Plan::single(0, Mode::Exclusive, random.millis(5, 15))
+                    };
+                    caller.run(&plan).await;
+                }
+            });
+        }
+    }
+    tasks.join_all().await;
+}
+
 #[tokio::test]
 async fn calls_for_free_keys_are_not_rejected_or_delayed_by_the_wait_queue() {
+    assert_no_bystanders(calls_beside_long_holds).await;
+}
+
+#[tokio::test]
+async fn keys_are_not_left_idle_if_processes_mix_single_key_and_multi_key_calls() {
+    assert_no_bystanders(mixed_loops).await;
+}
+
+/// Runs `workload` with the callers, the seed and the number of the round, and checks its calls.
+async fn assert_no_bystanders(workload: impl AsyncFn(&[Caller], u64, u64)) {
     let seed = env::var("BYSTANDERS_SEED")
         .map_or(1, |seed| seed.parse().expect("BYSTANDERS_SEED is a number"));
     let _alone = one_at_a_time().await;
@@ -272,10 +312,10 @@ async fn calls_for_free_keys_are_not_rejected_or_delayed_by_the_wait_queue() {
     for round in 0..MAX_ROUNDS {
         tokio::select! {
             () = callers[0].log.watch_for_stalls(&ping) => {}
-            () = run_workload(&callers, seed, round) => {}
+            () = workload(&callers, seed, round) => {}
         }
         let history = CallHistory::load(&path);
-        let verdict = check(&history);
+        let verdict = check(&history, LONGEST_IDLE);
         println!("seed {seed}: {verdict}");
         let findings = verdict.findings.iter().take(8);
         let examples: Vec<_> = findings

@@ -8,7 +8,6 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest};
 use tests::managers::patient;
 use tests::monitor::Monitor;
-use tests::process::one_at_a_time;
 use tests::proxy::{Flow, Proxy};
 use tests::server::RedisServer;
 use tests::stopwatch::Stopwatch;
@@ -231,98 +230,22 @@ async fn multi_key_waiters_blocked_by_one_key_do_not_stall_callers_of_free_keys(
     assert!(waits[waits.len() / 2] < MS * 100, "{waits:?}");
 }
 
+/// A multi-key call can starve if other processes saturate all its keys. This is the documented
+/// remedy.
 #[tokio::test]
-async fn holder_can_acquire_a_second_key_wanted_by_the_waiters_it_blocks() {
+async fn nested_single_key_calls_acquire_saturated_keys() {
     let server = RedisServer::start().await;
-    let holder = connect(&server).await;
-    let outer = holder.lock("a", TTL).acquire().await.unwrap();
-    let mut waiters = JoinSet::new();
-    for _ in 0..8 {
-        let waiter = spawn_waiter(
-            &server,
-            "a",
-            connect(&server).await.lock_all(["a", "b", "c"], TTL),
-        )
-        .await;
-        waiters.spawn(async move { waiter.await.unwrap().unwrap().release().await });
-    }
-    holder
-        .lock("b", TTL)
-        .acquire()
-        .await
-        .expect("nobody holds b")
-        .release()
-        .await;
-    outer.release().await;
-    timeout(PATIENCE, waiters.join_all())
-        .await
-        .expect("all waiters are served");
-}
-
-/// A multi-key caller that has just released its keys and requests them again joins the queue of
-/// each key. If another caller then holds one of the keys for a long time, a free key is reserved
-/// for multi-key callers that cannot use it. These reservations must delay a caller of the free key
-/// once in total, not once per multi-key caller.
-#[tokio::test]
-async fn blocked_multi_key_callers_delay_acquiring_a_free_key_only_once() {
-    // The delay is about 2 s, plus the CPU time that the callers need to leave the queue. One
-    // reservation for each of the 10 callers of `a` and `b` would take several times as long.
-    const LIMIT: Duration = Duration::from_secs(4);
-    let _busy = one_at_a_time().await;
-    let server = RedisServer::start().await;
+    let keys = ["a", "b", "c"];
     let mut loops = Loops::default();
-    for keys in [["a", "b"], ["b", "c"], ["a", "c"]]
-        .into_iter()
-        .cycle()
-        .take(30)
-    {
+    for key in keys.into_iter().chain(keys) {
         let locks = connect(&server).await;
-        loops.spawn(MS, move || locks.lock_all(keys, TTL).wait(TTL));
+        loops.spawn(MS * 50, move || locks.lock(key, TTL).wait(TTL));
+        sleep(MS * 17).await;
     }
-    let holder = connect(&server).await;
-    let stopwatch = Stopwatch::start(&server).await;
-    for _ in 0..3 {
-        sleep(MS * 500).await;
-        let outer = holder.lock("a", TTL).wait(TTL).acquire().await.unwrap();
-        let (inner, waited) = stopwatch
-            .time(holder.lock("b", TTL).wait(TTL).acquire())
-            .await;
-        assert!(waited < LIMIT, "{waited:?}");
-        inner.unwrap().release().await;
-        outer.release().await;
-    }
-    loops.stop().await;
-}
-
-#[tokio::test]
-async fn looping_single_key_callers_do_not_starve_a_multi_key_caller() {
-    // Each case lists the number of looping callers per key. The queues are equally long, except in
-    // the last case, where a caller waits longer in the queue of `b` than its reservation of `a`
-    // lasts.
-    for loops_per_key in [&[1, 1, 1][..], &[2, 2, 2], &[2, 24]] {
-        let server = RedisServer::start().await;
-        let keys = &["a", "b", "c"][..loops_per_key.len()];
-        let mut loops = Loops::default();
-        for (&key, &count) in keys.iter().zip(loops_per_key) {
-            for _ in 0..count {
-                let locks = connect(&server).await;
-                loops.spawn(MS * 50, move || locks.lock(key, TTL).wait(TTL));
-            }
-            sleep(MS * 17).await;
-        }
-        let locks = connect(&server).await;
-        for _ in 0..2 {
-            sleep(MS * 150).await;
-            let guard = locks
-                .lock_all(keys.iter().copied(), TTL)
-                .wait(PATIENCE * 2)
-                .acquire()
-                .await;
-            guard
-                .unwrap_or_else(|error| panic!("{loops_per_key:?}: {error}"))
-                .release()
-                .await;
-        }
+    let locks = connect(&server).await;
+    let mut guards = Vec::new();
+    for key in keys {
+        guards.push(locks.lock(key, TTL).wait(PATIENCE).acquire().await.unwrap());
     }
 }
 

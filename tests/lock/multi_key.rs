@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{KeyFault, LockError, LockErrorKind, LockManager, ReleaseOutcome, redis_lock};
-use tests::monitor::Monitor;
+use tests::monitor::{Executed, Monitor};
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -198,6 +198,7 @@ async fn waiter_wakes_when_the_blocking_key_is_released() {
     let [backend, _] = backends().await;
     let server = backend.server.as_ref().unwrap();
     let held = lock_exclusive(&backend.other_process, "b").await.unwrap();
+    let monitor = Monitor::attach(server);
     // `without_long_timers` stops the waiter's fallback poll from firing, so only a notification
     // can wake the waiter.
     without_long_timers(async {
@@ -208,8 +209,9 @@ async fn waiter_wakes_when_the_blocking_key_is_released() {
                 .wait(PATIENCE)
                 .acquire(),
         );
-        let is_queued = async || server.exists("queue:{lock:b}").await;
-        eventually("the waiter is queued", PATIENCE, is_queued).await;
+        let reads_holder = |command: &Executed| command.is("PTTL") && command.args[1] == "lock:b";
+        monitor.wait_for(|command| command.is("CLIENT")).await;
+        monitor.wait_for(reads_holder).await;
         held.release().await;
         drop(waiter.await.unwrap().unwrap());
     })

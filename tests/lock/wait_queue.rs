@@ -27,6 +27,10 @@ const QUEUE: &str = "queue:{lock:order:1}";
 /// The response timeout for managers that must detect an unresponsive connection. A manager retries
 /// on another connection after a third of this timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a process may pass a lock among its own callers.
+const TURN: Duration = Duration::from_millis(20);
+/// The interval at which a busy lock is left free for clients that do not queue.
+const YIELD_EVERY_MS: u128 = 173;
 
 type Waiter = JoinHandle<Result<LockGuard, LockError>>;
 
@@ -148,7 +152,8 @@ async fn handoff_costs_one_release_and_one_claim() {
     two.wait_until_empty().await;
 }
 
-/// Guarantee 10: processes are served in round-robin order, however many waiters each has.
+/// Guarantee 10: processes are served in round-robin order, however many waiters each has. Each
+/// body outlasts its process's turn.
 #[tokio::test]
 async fn processes_are_served_in_round_robin_order() {
     let three = Processes::<3>::start().await;
@@ -174,19 +179,45 @@ async fn processes_are_served_in_round_robin_order() {
         let (process, guard) = taken.unwrap();
         three.assert_holder(&guard).await;
         order.push(process);
+        tokio::time::sleep(TURN).await;
         release(guard).await;
     }
     assert_eq!(order, [1, 2, 0, 2, 0, 2, 0, 2, 2, 2, 2, 2]);
     let scripts: usize = three.take_script_counts().iter().sum();
-    // Five times per second, a release skips the hand-off so that clients that do not queue can
+    // Six times per second, a release skips the hand-off so that clients that do not queue can
     // acquire the lock. The waiters then retry, so the limit allows for those extra scripts.
-    let left_free = usize::try_from(began.elapsed().as_millis() / 200).unwrap() + 1;
+    let left_free = usize::try_from(began.elapsed().as_millis() / YIELD_EVERY_MS).unwrap() + 1;
     assert!(
         scripts <= order.len() * 5 / 2 + left_free * 3,
         "{scripts} commands for {} acquisitions",
         order.len()
     );
     three.wait_until_empty().await;
+}
+
+/// Guarantee 10: a process serves its own callers first until its turn has elapsed.
+#[tokio::test]
+async fn process_hands_off_among_its_callers_during_its_turn() {
+    const CALLERS: usize = 30;
+    let two = Processes::<2>::patient().await;
+    let held = two.held().await;
+    let mut callers = tokio::task::JoinSet::new();
+    for process in [0, 1].repeat(CALLERS) {
+        let acquire = two.locks[process].lock("order:1", TTL).wait(TTL).acquire();
+        callers.spawn(async move { (process, acquire.await.unwrap()) });
+    }
+    two.queued(1).await;
+    two.receive_notifications(0).await;
+    let _clock = SlowClock::start();
+    release(held).await;
+    let mut turns = Vec::new();
+    while let Some(taken) = callers.join_next().await {
+        let (process, guard) = taken.unwrap();
+        turns.push(process);
+        release(guard).await;
+    }
+    turns.dedup();
+    assert!(turns.len() <= CALLERS, "{} turns", turns.len());
 }
 
 /// A waiter whose claim does not reach Redis does not start its body (guarantee 12).
@@ -527,38 +558,28 @@ async fn every_key_always_has_an_expiry() {
     two.wait_until_empty().await;
 }
 
-/// A multi-key caller acquires both of its keys, although other processes keep handing each key off
-/// among themselves (guarantee 10).
+/// Other processes keep handing each key off among themselves, but leave both free at the same
+/// times (guarantee 10).
 #[tokio::test]
-async fn multi_key_caller_is_not_starved() {
-    const HOLDS: usize = 300;
-    let four = Processes::<4>::patient().await;
+async fn multi_key_caller_acquires_busy_keys_when_they_are_left_free() {
+    let three = Processes::<3>::patient().await;
     let mut loops = tokio::task::JoinSet::new();
-    for (n, key) in (0..6).zip(["a", "b"].into_iter().cycle()) {
-        let locks = four.locks[n / 2].clone();
+    for (n, key) in (0..4).zip(["a", "b"].into_iter().cycle()) {
+        let locks = three.locks[n / 2].clone();
         loops.spawn(async move {
-            for _ in 0..HOLDS {
-                let guard = locks.lock(key, TTL).wait(TTL * 4).acquire().await.unwrap();
+            loop {
+                let guard = locks.lock(key, TTL).wait(TTL).acquire().await.unwrap();
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 guard.release().await;
             }
         });
     }
-    let mut holds = 0;
-    while !loops.is_empty() {
-        let both = four.locks[3]
-            .lock_all(["a", "b"], TTL)
-            .wait(TTL * 4)
-            .acquire()
-            .await
-            .unwrap();
-        while loops.try_join_next().is_some_and(|ended| ended.is_ok()) {}
-        holds += usize::from(loops.len() == 6);
-        release(both).await;
+    for _ in 0..3 {
+        let is_contended = async || three.server.keys("queue:*").await.len() == 2;
+        eventually("both keys have waiters", PATIENCE, is_contended).await;
+        let both = three.locks[2].lock_all(["a", "b"], TTL).wait(TTL);
+        release(both.acquire().await.unwrap()).await;
     }
-    println!("{holds} multi-key acquisitions during {HOLDS} by each single-key loop");
-    assert!(holds >= HOLDS / 15, "{holds}");
-    four.wait_until_empty().await;
 }
 
 /// A value that another client stored in the lock key may be of any size, so the queue script does
@@ -585,7 +606,7 @@ async fn long_key_value_from_another_client_is_not_published() {
     two.wait_until_empty().await;
 }
 
-/// A release skips the hand-off and leaves the lock free at most five times per second, even if the
+/// A release skips the hand-off and leaves the lock free at most six times per second, even if the
 /// processes also wait for a lock that another client holds (guarantee 10).
 #[tokio::test]
 async fn waiting_for_an_outside_clients_lock_does_not_slow_handoffs_of_another_lock() {
@@ -614,7 +635,7 @@ async fn waiting_for_an_outside_clients_lock_does_not_slow_handoffs_of_another_l
         .iter()
         .filter(|command| command.is("PUBLISH") && command.args[2].starts_with("free "))
         .count();
-    let most = usize::try_from(began.elapsed().as_millis() / 200).unwrap() + 1;
+    let most = usize::try_from(began.elapsed().as_millis() / YIELD_EVERY_MS).unwrap() + 1;
     assert!(
         left_free <= most,
         "the lock was left free after {left_free} of {holds} releases"

@@ -1117,17 +1117,17 @@ mod unpolled_head {
         );
     }
 
-    /// The multi-key caller is served even though single-key callers would never leave both keys
-    /// free at the same time (guarantee 10).
+    /// The multi-key caller is served even though single-key callers with bodies of up to 100
+    /// ms would never leave both keys free at the same time (guarantee 10).
     #[tokio::test(start_paused = true)]
     async fn multi_key_waiter_acquires_constantly_used_keys() {
         let locks = LockManager::in_memory();
         let mut users = tokio::task::JoinSet::new();
         for (key, hold) in [
-            ("order:1", 7_000),
-            ("order:1", 7_000),
-            ("order:2", 10_000),
-            ("order:2", 10_000),
+            ("order:1", 71),
+            ("order:1", 71),
+            ("order:2", 97),
+            ("order:2", 97),
         ] {
             let locks = locks.clone();
             users.spawn(async move {
@@ -1144,7 +1144,9 @@ mod unpolled_head {
             });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let both = locks.lock_all(["order:1", "order:2"], TTL).wait(TTL * 10);
+        let both = locks
+            .lock_all(["order:1", "order:2"], TTL)
+            .wait(Duration::from_secs(1));
         both.acquire()
             .await
             .expect("the multi-key caller is served")

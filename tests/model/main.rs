@@ -8,7 +8,6 @@
 mod failover;
 mod fencing;
 mod handoff;
-mod multi_key;
 mod queue;
 mod quorum;
 mod single;

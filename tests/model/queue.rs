@@ -7,9 +7,9 @@
 //! `wait` is modelled as a request followed by leaving the queue.
 //!
 //! **Left out:** clock drift and messages in flight, which `handoff.rs` covers. Here a request and
-//! its reply are one step, and any time can pass between steps. `multi_key.rs` covers multi-key
-//! calls. Also left out: several callers in one process, lease extension, and the intervals in
-//! which a lock is left free for clients that do not queue.
+//! its reply are one step, and any time can pass between steps. A multi-key call acquires like a
+//! client that does not queue. Also left out: several callers in one process, lease extension, and
+//! the intervals in which a lock is left free for clients that do not queue.
 //!
 //! **Bounds:** four processes (five with `MODEL=long`), two permits, one dead process at a time,
 //! any number of acquisitions, unbounded time.

@@ -36,56 +36,27 @@ pub(crate) const POLL: Duration = Duration::from_secs(1);
 pub(crate) const ENTRY_LIFE: Duration = POLL.saturating_mul(2);
 /// How long a busy lock is left free for clients that do not queue.
 pub(crate) const YIELD_FOR: Duration = Duration::from_millis(10);
-/// How long a caller of several keys keeps a reservation while it waits for the others. It doubles
-/// with each failed turn.
-pub(crate) const HOLD_BACK: Duration = Duration::from_millis(100);
 /// How much later a release's message may arrive than the invalidation of its key. Redis also
 /// deletes a key only after its expiry time, not at it.
 pub(crate) const LAG: Duration = Duration::from_millis(1);
 /// The average interval between retries after key changes. Two retries may be early.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(55);
 
-/// What a reply says about a caller's entries. A caller of several keys can have one for each key.
+/// What a reply says about a caller's entry.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct QueuePosition {
-    /// How many processes are ahead, in the queue in which the caller is furthest back.
+    /// How many processes are ahead.
     pub(crate) ahead: u32,
-    /// The number of entries.
-    pub(crate) queues: u32,
-    /// The request has added the entries, instead of renewing or inheriting them.
-    pub(crate) has_joined: bool,
-    /// Some of the caller's keys are reserved for it.
-    pub(crate) has_reservations: bool,
     /// The holder will release through the queue, which sends a message.
     pub(crate) holder_queues: bool,
     /// When the obstacle expires: the lock if the caller is first, and otherwise the first entry.
     pub(crate) retry_in: Option<Duration>,
 }
 
-/// The queues that a refused caller joins. `queue.lua` describes them at `join_queues`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Joins {
-    One,
-    Busy,
-    All,
-    Hold,
-}
-
-/// What a request does with the caller's entries and reservations if it is refused.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct WaitPlan {
-    pub(crate) joins: Joins,
-    pub(crate) keeps_reservations: bool,
-    /// If the caller is still this far back in one queue, a long hold blocks it, and it leaves the
-    /// other queues.
-    pub(crate) stuck_at: Option<u32>,
-}
-
 pub(crate) struct QueueEntry {
     token: Arc<str>,
     /// The token and its suffix, as the queue and a reservation hold it.
     value: Arc<str>,
-    has_several_keys: bool,
     state: Mutex<State>,
     notified: Notify,
 }
@@ -97,12 +68,6 @@ struct State {
     /// The latest reply and its time. `None` if the caller is not queued.
     position: Option<(QueuePosition, Instant)>,
     messages: Messages,
-    /// How often the caller has joined queues. Each time after the first follows a failed turn.
-    joins: u32,
-    /// When the caller last moved up in the queue.
-    moved_at: Option<Instant>,
-    /// Since when some of its keys have been reserved for it.
-    holds_back_since: Option<Instant>,
     /// The earliest time of the next retry after a key change.
     rate_limit: Option<Instant>,
     /// Completes when the next caller of this process no longer needs the entry.
@@ -112,28 +77,23 @@ struct State {
 /// The messages since the last request.
 #[derive(Default)]
 struct Messages {
-    reservations: u32,
-    /// Since when the reserved lock has been held without a break, in ms of the server clock.
+    /// Set if the lock is reserved for the caller: since when it has been held without a break, in
+    /// ms of the server clock.
     busy_since: Option<u64>,
     retry_at: Option<Instant>,
     is_yielding: bool,
 }
 
 impl State {
-    fn holds_back_until(&self) -> Option<Instant> {
-        Some(self.holds_back_since? + HOLD_BACK * (1 << self.joins.saturating_sub(1).min(3)))
-    }
-
     /// Returns when to send the next request, or `None` for immediately. The key has changed at
     /// `changed_at`.
     fn next_request(&self, changed_at: Option<Instant>) -> Option<Instant> {
         let (position, replied_at) = self.position?;
-        if self.messages.reservations >= position.queues {
+        if self.messages.busy_since.is_some() {
             return None;
         }
         let poll_at = replied_at + position.retry_in.map_or(POLL, |left| POLL.min(left + LAG));
-        let watches_key =
-            position.ahead == 0 && self.messages.reservations == 0 && !self.messages.is_yielding;
+        let watches_key = position.ahead == 0 && !self.messages.is_yielding;
         let lag = if position.holder_queues {
             LAG
         } else {
@@ -141,15 +101,10 @@ impl State {
         };
         let after_change = changed_at.filter(|_| watches_key).map(|at| at + lag);
         let after_change = after_change.map(|at| self.rate_limit.map_or(at, |limit| at.max(limit)));
-        [
-            Some(poll_at),
-            after_change,
-            self.messages.retry_at,
-            self.holds_back_until(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        [Some(poll_at), after_change, self.messages.retry_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -160,7 +115,8 @@ pub(crate) fn reservation_suffix(target: &LockTarget) -> String {
         Mode::Shared => "shared",
         Mode::Permits(_) => "permit",
     };
-    format!("{RESERVED}{mode} {}", target.keys.len())
+    // The number of keys. Earlier versions also queue multi-key calls.
+    format!("{RESERVED}{mode} 1")
 }
 
 impl QueueEntry {
@@ -168,7 +124,6 @@ impl QueueEntry {
         Self {
             token: Arc::clone(&target.token),
             value: format!("{}{}", target.token, reservation_suffix(target)).into(),
-            has_several_keys: target.keys.len() > 1,
             state: Mutex::default(),
             notified: Notify::new(),
         }
@@ -191,33 +146,6 @@ impl QueueEntry {
 
     pub(crate) fn value(&self) -> &Arc<str> {
         &self.value
-    }
-
-    /// Returns the plan for the next request. `has_just_held` says that this process has just
-    /// released all the keys.
-    ///
-    /// A caller of several keys waits for one key at a time, so that it keeps no key from others
-    /// while a long hold blocks it. It queues for all keys only when it knows that their holders
-    /// change.
-    pub(crate) fn plan(&self, has_just_held: bool) -> WaitPlan {
-        let state = self.state();
-        let now = Instant::now();
-        let joins = match state.joins {
-            _ if !self.has_several_keys => Joins::One,
-            0 if has_just_held => Joins::Busy,
-            0 | 1 => Joins::One,
-            joins if joins % 2 == 0 => Joins::All,
-            _ => Joins::Hold,
-        };
-        let has_paused = state.moved_at.is_some_and(|at| now >= at + POLL / 2);
-        let position = state
-            .position
-            .filter(|(position, _)| has_paused && position.queues > 1);
-        WaitPlan {
-            joins,
-            keeps_reservations: state.holds_back_until().is_none_or(|until| now < until),
-            stuck_at: position.map(|(position, _)| position.ahead),
-        }
     }
 
     /// Forgets the messages that the next request answers. Returns the time that was passed to
@@ -248,25 +176,9 @@ impl QueueEntry {
     pub(crate) fn note_position(&self, position: QueuePosition) {
         let now = Instant::now();
         let mut state = self.state();
-        if position.has_joined
-            || state
-                .position
-                .is_none_or(|(before, _)| position.ahead < before.ahead)
-        {
-            state.moved_at = Some(now);
-        }
-        let earlier = state
-            .holds_back_since
-            .filter(|_| position.has_reservations && !position.has_joined);
-        let holds_back = position.has_reservations || state.messages.reservations > 0;
-        state.holds_back_since = holds_back.then(|| earlier.unwrap_or(now));
         let earliest = now.checked_sub(CHANGE_INTERVAL * 2).unwrap_or(now);
         state.rate_limit =
             Some(state.rate_limit.map_or(earliest, |at| at.max(earliest)) + CHANGE_INTERVAL);
-        state.joins = state
-            .joins
-            .saturating_add(position.has_joined.into())
-            .max(1);
         state.position = Some((position, now));
         state.is_in_flight = false;
     }
@@ -276,14 +188,10 @@ impl QueueEntry {
         *self.state() = State::default();
     }
 
-    /// Wakes the caller to claim a key, which has been held without a break `since` this server
+    /// Wakes the caller to claim the lock, which has been held without a break `since` this server
     /// time.
     pub(crate) fn reserve(&self, since: u64) {
-        let mut state = self.state();
-        state.messages.reservations = state.messages.reservations.saturating_add(1);
-        state.messages.busy_since = Some(since);
-        state.holds_back_since.get_or_insert_with(Instant::now);
-        drop(state);
+        self.state().messages.busy_since = Some(since);
         self.notified.notify_one();
     }
 

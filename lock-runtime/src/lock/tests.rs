@@ -192,10 +192,7 @@ impl Backend for Scripted {
                 Reply::Watched => Some(Box::pin(pending())),
                 Reply::Queued => {
                     let entry = QueueEntry::for_token(sent, target);
-                    entry.note_position(QueuePosition {
-                        queues: 1,
-                        ..QueuePosition::default()
-                    });
+                    entry.note_position(QueuePosition::default());
                     Some(Box::pin(async move {
                         entry.ready(&KeyChangeSignal::default()).await;
                     }))

@@ -20,6 +20,7 @@ use crate::types::exclusive::{Exclusive, inside};
 use crate::types::lease::LeaseState;
 use crate::types::options::Mode;
 use crate::types::request::Request;
+use crate::types::sync::atomic::{AtomicUsize, Ordering};
 use crate::types::sync::{Mutex, lock};
 
 #[cfg(all(test, shuttle))]
@@ -30,6 +31,9 @@ mod tests;
 /// The first waiter watches the key of a local holder that has held it this long, to notice a
 /// deleted key immediately. Shorter holds cost no extra request.
 const WATCH_HOLDER_AFTER: Duration = Duration::from_millis(100);
+/// How long a caller with several keys keeps the earlier ones while it queues for a later one. Local
+/// callers with shorter bodies cannot starve it.
+const HOLD_BACK: Duration = Duration::from_millis(100);
 
 /// How an acquisition arrives at its keys.
 pub(crate) struct Arrival<'a, H> {
@@ -46,8 +50,8 @@ pub(crate) struct Arrival<'a, H> {
 pub(crate) struct QueueGuard<H> {
     first: KeyGuard<H>,
     others: Vec<KeyGuard<H>>,
-    /// `None` for a single key.
-    blocker: Option<Box<Mutex<Blocker>>>,
+    /// The index of the key that the backend last reported as held.
+    blocker: AtomicUsize,
 }
 
 struct KeyGuard<H> {
@@ -59,51 +63,6 @@ struct KeyGuard<H> {
     turn: Mutex<Option<SharedTurn>>,
     /// The cell keeps the guard `Sync`.
     handoff: Exclusive<Option<H>>,
-}
-
-/// The key that blocks a caller with several keys.
-#[derive(Clone, Copy, Default)]
-struct Blocker {
-    /// The index of the key, and since when it has blocked the caller.
-    key: Option<(usize, Instant)>,
-    /// How often the caller has had to go back to an earlier key. Passing from key to key in
-    /// order does not count, because it cannot starve the caller.
-    failed_turns: u32,
-    /// The caller waits in the backend's queue, which orders it among the callers of this process
-    /// too.
-    is_queued: bool,
-}
-
-impl Blocker {
-    /// Returns `true` if the caller keeps the guard for this key while it waits.
-    ///
-    /// A caller that is blocked by a long hold has no failed turns, and keeps no other key. After
-    /// that it keeps the earlier keys for a time that doubles, so that callers of single keys
-    /// cannot starve it. Keeping later keys could deadlock.
-    fn keeps(self, index: usize, timeout: Duration) -> bool {
-        let Some((blocking, since)) = self.key else {
-            return true;
-        };
-        let doublings = self
-            .failed_turns
-            .checked_sub(1)
-            .filter(|_| index < blocking && !self.is_queued);
-        let hold_back =
-            doublings.map(|doublings| (timeout / 2).saturating_mul(1 << doublings.min(8)));
-        index == blocking || hold_back.is_some_and(|hold_back| since.elapsed() < hold_back)
-    }
-
-    fn index(self) -> usize {
-        self.key.map_or(0, |(index, _)| index)
-    }
-
-    fn set(&mut self, index: usize, is_queued: bool) {
-        if self.key.is_none_or(|(before, _)| before != index) {
-            self.failed_turns += u32::from(index < self.index() && !is_queued);
-            self.key = Some((index, Instant::now()));
-        }
-        self.is_queued = is_queued;
-    }
 }
 
 impl<H> KeyGuard<H> {
@@ -144,6 +103,10 @@ impl<H> KeyGuard<H> {
     fn resume(&self) -> bool {
         self.slot
             .with(|queue| queue.resume(self.access, Instant::now()))
+    }
+
+    fn step_aside(&self, at: Instant) {
+        self.slot.step(|queue| queue.step_aside(self.access, at));
     }
 }
 
@@ -265,7 +228,7 @@ impl<H> QueueGuard<H> {
         Some(Self {
             first: KeyGuard::new(slot, access),
             others: Vec::new(),
-            blocker: None,
+            blocker: 0.into(),
         })
     }
 
@@ -286,7 +249,7 @@ impl<H> QueueGuard<H> {
             timeout: queue.timeout,
             id: None,
         };
-        let mut blocker = saved.as_ref().map(Self::blocker).unwrap_or_default();
+        let (mut last_blocker, mut has_gone_back) = (0, false);
         let mut guards: Vec<_> = saved
             .into_iter()
             .flat_map(Self::into_keys)
@@ -323,19 +286,19 @@ impl<H> QueueGuard<H> {
                     (enter.await, index + 1)
                 }
                 Poll::Pending => {
-                    blocker.set(index, false);
+                    has_gone_back |= index < last_blocker;
+                    last_blocker = index;
+                    let now = Instant::now();
+                    for (other, guard) in guards.iter().enumerate() {
+                        // Holding a later key back could block the caller that this one waits for.
+                        let holds_back = has_gone_back && other < index;
+                        if let Some(guard) = guard {
+                            guard.step_aside(if holds_back { now + HOLD_BACK } else { now });
+                        }
+                    }
                     // Other callers may take the earlier keys meanwhile, so those are checked
                     // again.
-                    (
-                        sleep_with(
-                            guards.iter().map(Option::as_ref),
-                            blocker,
-                            queue.timeout,
-                            enter,
-                        )
-                        .await,
-                        0,
-                    )
+                    (enter.await, 0)
                 }
             };
             guards[index] = Some(entered.map_err(|rejection| (index, rejection))?);
@@ -343,13 +306,10 @@ impl<H> QueueGuard<H> {
         }
         let mut guards = guards.into_iter().flatten();
         let first = guards.next().ok_or((0, Rejection::Busy(None)))?;
-        let blocker = caller
-            .has_several_keys
-            .then(|| Box::new(Mutex::new(blocker)));
         let guard = Self {
             first,
             others: guards.collect(),
-            blocker,
+            blocker: 0.into(),
         };
         if caller.has_several_keys {
             guard
@@ -359,36 +319,32 @@ impl<H> QueueGuard<H> {
         Ok(guard)
     }
 
-    /// Awaits `future`, with heartbeats that show that this caller is still polled. Call
-    /// [`resume`](Self::resume) afterwards.
+    /// Awaits `future`, with heartbeats that show that this caller is still polled. It keeps only
+    /// the key that it waits for. Call [`resume`](Self::resume) afterwards.
     pub(crate) async fn sleep<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         if let Poll::Ready(output) = poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
             return output;
         }
-        sleep_with(
-            self.keys().map(Some),
-            self.blocker(),
-            self.first.slot.queue.timeout,
-            future,
-        )
-        .await
+        if needs_runtime().is_err() {
+            return future.await;
+        }
+        self.offer_other_keys();
+        let KeyGuard { slot, access, .. } = self.blocking_key();
+        let heartbeat = (slot.queue.timeout / 2).max(POLL_MARGIN);
+        loop {
+            let now = Instant::now();
+            slot.step(|queue| queue.on_sleep(*access, now.checked_add(heartbeat * 2), now));
+            if let Ok(output) = timeout(heartbeat, &mut future).await {
+                return output;
+            }
+        }
     }
 
     /// Prepares to send again. Returns `false` if this caller was preempted on the key that it
     /// waits for.
     pub(crate) fn resume(&self) -> bool {
-        let blocker = self.blocker();
-        let timeout = self.first.slot.queue.timeout;
-        let mut may_send = true;
-        for (index, key) in self
-            .keys()
-            .enumerate()
-            .filter(|(index, _)| blocker.keeps(*index, timeout))
-        {
-            may_send &= key.resume() || index != blocker.index();
-        }
-        may_send || blocker.is_queued
+        self.blocking_key().resume()
     }
 
     /// Call this before a request. Returns whether a release of a key is pending, and the abandoned
@@ -424,27 +380,19 @@ impl<H> QueueGuard<H> {
 
     /// Reports that the key at `held` is held, and whether this caller `stays` to wait for it.
     pub(crate) fn on_held(&self, held: usize, stays: bool, watch: &Watch) {
-        if let Some(blocker) = &self.blocker {
-            lock(blocker).set(held, watch.is_queued);
+        self.blocker.store(held, Ordering::Relaxed);
+        let KeyGuard { slot, access, .. } = self.blocking_key();
+        slot.step(|queue| queue.on_held(*access, watch.holder.as_deref(), stays, Instant::now()));
+        if stays {
+            self.offer_other_keys();
         }
-        let blocker = self.blocker();
-        let timeout = self.first.slot.queue.timeout;
-        self.step(|queue, access, index| {
-            if index == held {
-                queue.on_held(access, watch.holder.as_deref(), stays, Instant::now())
-            } else if stays && !blocker.keeps(index, timeout) {
-                queue.step_aside(access, Instant::now())
-            } else {
-                Wake::default()
-            }
-        });
     }
 
     /// Reports that this reader was granted the lock, and admits the readers that wait behind it.
     /// The returned future completes when they have sent their requests, or after `limit`.
     pub(crate) fn share_turn(&self, limit: Duration) -> impl Future<Output = ()> + use<H> {
         let (turn, mut shares) = mpsc::channel(1);
-        let is_head = self.blocker.is_none() && !self.is_concurrent();
+        let is_head = self.others.is_empty() && !self.is_concurrent();
         let readers = if is_head {
             self.first.slot.with(|queue| queue.share_turn(&turn))
         } else {
@@ -475,7 +423,7 @@ impl<H> QueueGuard<H> {
     /// Reports a failed request. Waiters share only errors that they would get too: an error reply
     /// may be specific to this call.
     pub(crate) fn on_error(&self, error: &StoreError, is_temporary: bool) {
-        self.step(|queue, access, _| match error.kind() {
+        self.step(|queue, access| match error.kind() {
             _ if is_temporary => queue.on_timeout(access, error, Instant::now()),
             StoreErrorKind::Connection => queue.on_unreachable(access, error),
             // The replicas may recover in time for callers that wait.
@@ -492,12 +440,12 @@ impl<H> QueueGuard<H> {
                 .for_each(|key| key.slot.with(KeyQueue::on_shared_grant));
             return None;
         }
-        self.step(|queue, access, _| queue.on_grant(access, lease));
+        self.step(|queue, access| queue.on_grant(access, lease));
         Some(self)
     }
 
     pub(crate) fn on_release(&self, now: Instant) {
-        self.step(|queue, access, _| queue.on_release(access, now));
+        self.step(|queue, access| queue.on_release(access, now));
     }
 
     /// Returns the waiter that this holder's release can hand the lock to.
@@ -563,7 +511,7 @@ impl<H> QueueGuard<H> {
         self.keys().any(KeyGuard::is_concurrent)
     }
 
-    fn keys(&self) -> impl Iterator<Item = &KeyGuard<H>> + Clone {
+    fn keys(&self) -> impl Iterator<Item = &KeyGuard<H>> {
         std::iter::once(&self.first).chain(&self.others)
     }
 
@@ -572,51 +520,21 @@ impl<H> QueueGuard<H> {
     }
 
     fn blocking_key(&self) -> &KeyGuard<H> {
+        let index = self.blocker.load(Ordering::Relaxed);
+        self.keys().nth(index).unwrap_or(&self.first)
+    }
+
+    /// Lets any caller take the keys that this caller does not wait for.
+    fn offer_other_keys(&self) {
+        let blocking = self.blocking_key();
         self.keys()
-            .nth(self.blocker().index())
-            .unwrap_or(&self.first)
+            .filter(|key| !std::ptr::eq(*key, blocking))
+            .for_each(|key| key.step_aside(Instant::now()));
     }
 
-    fn step(&self, step: impl Fn(&mut KeyQueue<H>, Access, usize) -> Wake<H>) {
-        for (index, key) in self.keys().enumerate() {
-            key.slot.step(|queue| step(queue, key.access, index));
-        }
-    }
-
-    fn blocker(&self) -> Blocker {
-        self.blocker
-            .as_ref()
-            .map(|blocker| *lock(blocker))
-            .unwrap_or_default()
-    }
-}
-
-/// Awaits `future`. Meanwhile the caller sends heartbeats for the guards that it keeps, and offers
-/// the others to any caller.
-async fn sleep_with<'a, H: 'a, F: Future + Unpin>(
-    guards: impl Iterator<Item = Option<&'a KeyGuard<H>>> + Clone,
-    blocker: Blocker,
-    response_timeout: Duration,
-    mut future: F,
-) -> F::Output {
-    if needs_runtime().is_err() {
-        return future.await;
-    }
-    let heartbeat = (response_timeout / 2).max(POLL_MARGIN);
-    loop {
-        let now = Instant::now();
-        for (index, guard) in guards.clone().enumerate() {
-            let Some(KeyGuard { slot, access, .. }) = guard else {
-                continue;
-            };
-            if blocker.keeps(index, response_timeout) {
-                slot.step(|queue| queue.on_sleep(*access, now.checked_add(heartbeat * 2), now));
-            } else {
-                slot.step(|queue| queue.step_aside(*access, now));
-            }
-        }
-        if let Ok(output) = timeout(heartbeat, &mut future).await {
-            return output;
+    fn step(&self, step: impl Fn(&mut KeyQueue<H>, Access) -> Wake<H>) {
+        for key in self.keys() {
+            key.slot.step(|queue| step(queue, key.access));
         }
     }
 }

@@ -409,12 +409,12 @@ impl<H> KeyQueue<H> {
         self.reject_try_only(&|_| true, now)
     }
 
-    /// The head waits for another key, so any caller may preempt it.
-    pub(super) fn step_aside(&mut self, access: Access, now: Instant) -> Wake<H> {
+    /// The head waits for another key, so any caller may preempt it from the time `at`.
+    pub(super) fn step_aside(&mut self, access: Access, at: Instant) -> Wake<H> {
         let Some(head) = self.block_head(access) else {
             return Wake::default();
         };
-        head.overdue_at = Some(now);
+        head.overdue_at = Some(at);
         self.wake_first()
     }
 
@@ -519,8 +519,9 @@ impl<H> KeyQueue<H> {
         self.forget_replies();
     }
 
-    /// The backend granted an exclusive lock. This applies even to a preempted caller, because it
-    /// excludes all others.
+    /// The backend granted an exclusive lock. A preempted caller becomes the head again, unless
+    /// its successor is active. That one may have an entry in the backend's queue, and could not
+    /// claim its reservation without the guard.
     pub(super) fn on_grant(&mut self, access: Access, lease: &Arc<LeaseState>) -> Wake<H> {
         self.forget_replies();
         self.was_held = true;
@@ -534,6 +535,12 @@ impl<H> KeyQueue<H> {
         let Access::Head(id) = access else {
             return Wake::default();
         };
+        if let State::Requesting(head) = &self.state
+            && head.id != id
+            && head.overdue_at.is_none_or(|at| now < at)
+        {
+            return Wake::default();
+        }
         let holding = State::Holding {
             id,
             lease: Arc::downgrade(lease),

@@ -15,8 +15,8 @@
 //!   queue. They drop the guard when they are granted the lock. When a reader is granted the lock
 //!   as the head, the readers behind it *share its turn*: they send without queueing.
 //! - A caller with several keys takes the guards in key order. While one key blocks it, any caller
-//!   may take its other guards. It holds earlier keys back only after it has lost a key twice, and
-//!   only for a limited time.
+//!   may take its other guards. Once it has had to go back to an earlier key, it holds the earlier
+//!   keys back briefly while it queues for a later one.
 //! - A head that leaves passes its entry in the backend's queue to the next head, so the process
 //!   keeps its position.
 //!
@@ -29,8 +29,8 @@
 //!   *preempts* it. The first waiter may be stalled too, so the other waiters preempt one response
 //!   timeout later. `tokio::sync::Mutex` cannot do this.
 //! - **A preempted caller changes nothing.** Each step names the caller's id, and is ignored if the
-//!   head has changed. The caller returns to its old position. A grant is the exception: it makes
-//!   that caller the head again.
+//!   head has changed. The caller returns to its old position. If it is granted the lock, it
+//!   displaces no active head, which waits for it as for another process.
 //! - **An unclaimed hand-off is dropped before the next caller sends**, so that its token is
 //!   already listed as abandoned.
 //! - **A connection failure fails all current waiters together**, instead of one timeout after

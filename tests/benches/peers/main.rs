@@ -134,7 +134,6 @@ const SECTIONS: [(&str, Section); 16] = [
     ("hot", hot::run),
     ("modes", modes::run),
     ("writer", starvation::writer::run),
-    ("several", starvation::several::run),
     ("remote", starvation::remote::run),
     ("many", many::run),
     ("overwritten", overwritten::run),

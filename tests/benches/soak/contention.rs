@@ -41,11 +41,11 @@ impl Contention {
     }
 
     /// Returns the name of a required event (a wait or a claimed reservation) that never occurred
-    /// in this mode, or `None` if nothing is missing.
+    /// in this mode, or `None` if nothing is missing. Multi-key calls do not queue.
     pub(crate) fn missing(&self, topology: Topology) -> Option<String> {
         if self.waited == 0 {
             Some(format!("waiter ({})", self.kind.name()))
-        } else if self.claimed == 0 && topology.has_queue() {
+        } else if self.claimed == 0 && topology.has_queue() && self.kind != Kind::Several {
             Some(format!("claim of a reservation ({})", self.kind.name()))
         } else {
             None

@@ -239,11 +239,11 @@ fn bystanders(detected: &mut DetectedBugs) {
             ended: wait,
             outcome,
         };
-        let verdict = bystanders::check(&CallHistory {
+        let history = CallHistory {
             calls: vec![call],
             disturbances: Vec::new(),
-        });
-        verdict
+        };
+        bystanders::check(&history, crate::report::LONGEST_IDLE)
             .findings
             .iter()
             .map(|finding| finding.harm)

@@ -119,10 +119,15 @@ pub(crate) fn print(outcome: &Outcome) -> usize {
     violations.len() + harmed
 }
 
+/// How long a caller may wait for keys that have no holder. This allows for one unclaimed
+/// reservation, and for the pauses of a waiter that polls.
+pub(crate) const LONGEST_IDLE: Duration =
+    bystanders::RESERVATION.saturating_add(bystanders::MARGIN);
+
 /// Checks for calls that were rejected or delayed while their keys were free. Prints the result,
 /// and returns the number of findings.
 fn print_bystanders(outcome: &Outcome, line: impl Fn(&str, &str)) -> usize {
-    let mut verdict = bystanders::check(&outcome.calls);
+    let mut verdict = bystanders::check(&outcome.calls, LONGEST_IDLE);
     if !outcome.topology.has_queue() {
         // Do not report `Busy` errors for a free lock on a quorum. Concurrent callers can each
         // acquire a minority of the servers, and all of them then fail with `Busy`.

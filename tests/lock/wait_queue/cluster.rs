@@ -105,6 +105,39 @@ async fn reservation_message_from_another_node_is_ignored() {
     release(waiter.await.unwrap().unwrap()).await;
 }
 
+/// Redis Software rejects `CLUSTER MYID`. Callers then wait without the queue.
+#[tokio::test]
+async fn cluster_that_hides_its_node_ids_causes_one_warning() {
+    let (recorder, _guard) = events::Recorder::install();
+    let cluster = ClusterSet::start_small().await;
+    let proxies = cluster.proxies();
+    for proxy in proxies.all() {
+        let asks_for_id = |command: &Command| command.words() == ["CLUSTER", "MYID"];
+        proxy.every_where(asks_for_id, Fault::error("ERR command is not allowed"));
+    }
+    let builder = patient().address_map(proxies.address_map());
+    let locks = builder.connect(&proxies.url()).await.unwrap();
+    let node = cluster.owner_of(KEY).await;
+    node.set_px(KEY, "someone else", 60_000).await;
+    let waiter = spawn_waiter(&locks);
+    let warnings = || {
+        let mut events = recorder.events();
+        events.retain(|event| event.field("outcome") == "no_turns");
+        events
+    };
+    eventually("the warning is logged", PATIENCE, async || {
+        !warnings().is_empty()
+    })
+    .await;
+    node.del(KEY).await;
+    release(waiter.await.unwrap().unwrap()).await;
+    let warnings = warnings();
+    assert!(
+        warnings.len() == 1 && warnings[0].field("error").contains("not allowed"),
+        "{warnings:?}"
+    );
+}
+
 /// If the queue cannot be in the key's slot, callers wait without it (guarantee 10).
 #[tokio::test]
 async fn key_with_unbalanced_hash_tag_has_no_queue() {

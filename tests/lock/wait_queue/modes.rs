@@ -1,4 +1,4 @@
-//! Every kind of lock waits in the same queue.
+//! Every kind of single-key lock waits in the same queue.
 //!
 //! These tests cover guarantees 10 and 12.
 
@@ -15,7 +15,7 @@ const READER: Kind = |locks| locks.lock("order:1", TTL).shared();
 const ONE_OF_TWO: Kind = |locks| locks.lock("order:1", TTL).permits(2);
 const BOTH_ORDERS: Kind = |locks| locks.lock_all(["order:1", "order:2"], TTL);
 /// The kinds of lock that admit one holder at a time.
-const ONE_AT_A_TIME: [(&str, Kind); 5] = [
+const ONE_AT_A_TIME: [(&str, Kind); 4] = [
     ("plain", WRITER),
     ("fenced", |locks| locks.lock("order:1", TTL).fenced()),
     ("permits", |locks| locks.lock("order:1", TTL).permits(1)),
@@ -23,9 +23,6 @@ const ONE_AT_A_TIME: [(&str, Kind); 5] = [
         locks
             .lock("order:1", TTL)
             .hold_at_least(Duration::from_millis(50))
-    }),
-    ("several keys", |locks| {
-        locks.lock_all(["order:1", "{lock:order:1}:items"], TTL)
     }),
 ];
 
@@ -294,138 +291,36 @@ async fn readers_claim_a_reservation_written_by_an_older_version() {
     assert_eq!(three.server.call::<i64>(&["ZCARD", KEY]).await, 2);
 }
 
+/// Otherwise multi-key callers that loop could starve the waiters of each key.
 #[tokio::test]
-async fn waiting_multi_key_caller_lets_the_holder_of_one_key_acquire_the_other() {
-    let three = Processes::<3>::patient().await;
-    let first = three.held().await;
-    let second = three.locks[1].lock("order:2", TTL).acquire().await.unwrap();
-    let both = three.join(2, BOTH_ORDERS).await;
-    three.receive_notifications(0).await;
-    let monitor = Monitor::attach(&three.server);
-    release(first).await;
-    let reserves = |command: &Executed| {
-        command.is("SET") && command.args[2].ends_with(" reserved exclusive 2")
-    };
-    assert_eq!(monitor.wait_for(reserves).await.args[1], KEY);
-    // The holder of the second key now needs the first one too.
-    let first = granted(spawn_waiter(&three.locks[1])).await;
-    assert!(!both.is_finished());
-    release(first).await;
-    release(second).await;
-    release(granted(both).await).await;
-    three.wait_until_empty().await;
-}
-
-#[tokio::test]
-async fn multi_key_callers_with_overlapping_keys_do_not_deadlock() {
-    let three = Processes::<3>::patient().await;
-    let work = async |process: usize, keys: [&str; 2]| {
-        for _ in 0..50 {
-            let guard = three.locks[process]
-                .lock_all(keys, TTL)
-                .wait(PATIENCE)
-                .acquire()
-                .await
-                .unwrap();
-            tokio::task::yield_now().await;
-            release(guard).await;
+async fn release_of_a_multi_key_lock_reserves_each_key_for_its_first_waiter() {
+    for kind in [BOTH_ORDERS, |locks| BOTH_ORDERS(locks).shared()] {
+        let three = Processes::<3>::patient().await;
+        let held = kind(&three.locks[0]).acquire().await.unwrap();
+        let first = three.join(1, WRITER).await;
+        let second = tokio::spawn(three.locks[2].lock("order:2", TTL).wait(PATIENCE).acquire());
+        let is_queued = async || three.server.exists("queue:{lock:order:2}").await;
+        eventually("the caller is queued", PATIENCE, is_queued).await;
+        three.receive_notifications(0).await;
+        let monitor = Monitor::attach(&three.server);
+        three.proxies[1..]
+            .iter()
+            .for_each(|proxy| proxy.requests(Flow::Hold));
+        release(held).await;
+        let seen = monitor.settled().await;
+        for key in [KEY, "lock:order:2"] {
+            let reserves = |command: &Executed| {
+                command.is("SET")
+                    && command.args[1] == key
+                    && command.args[2].contains(" reserved ")
+            };
+            assert!(seen.iter().any(reserves), "{key}");
         }
-    };
-    tokio::join!(
-        work(0, ["a", "b"]),
-        work(1, ["b", "c"]),
-        work(2, ["a", "c"])
-    );
-    three.wait_until_empty().await;
-}
-
-#[tokio::test]
-async fn callers_that_each_need_two_semaphores_do_not_deadlock() {
-    let five = Processes::<5>::patient().await;
-    let one = |process: usize, key| five.locks[process].lock(key, TTL).permits(1).acquire();
-    let first = one(0, "order:1").await.unwrap();
-    let second = one(1, "order:2").await.unwrap();
-    let mut callers = tokio::task::JoinSet::new();
-    for process in 2..5 {
-        let waiter = five
-            .join(process, |locks| BOTH_ORDERS(locks).permits(1))
-            .await;
-        callers.spawn(async move { release(waiter.await.unwrap().unwrap()).await });
+        three.proxies.iter().for_each(Proxy::pass);
+        release(granted(first).await).await;
+        release(granted(second).await).await;
+        three.wait_until_empty().await;
     }
-    release(first).await;
-    // Each caller gets a reservation on the first key, and then waits for the second key.
-    five.queued(0).await;
-    release(second).await;
-    tokio::time::timeout(PATIENCE / 2, callers.join_all())
-        .await
-        .expect("all callers are served");
-}
-
-#[tokio::test]
-async fn multi_key_caller_does_not_deadlock_nested_readers() {
-    let four = Processes::<4>::patient().await;
-    let read = |process: usize, key| {
-        four.locks[process]
-            .lock(key, TTL)
-            .shared()
-            .wait(PATIENCE / 2)
-            .acquire()
-    };
-    let held = four.held().await;
-    let outer = [
-        read(1, "order:2").await.unwrap(),
-        read(2, "order:3").await.unwrap(),
-    ];
-    let all = four
-        .join(3, |locks| {
-            locks.lock_all(["order:1", "order:2", "order:3"], TTL)
-        })
-        .await;
-    release(held).await;
-    let work = async |outer: LockGuard, process, key| {
-        release(read(process, key).await.unwrap()).await;
-        release(outer).await;
-    };
-    let [second, third] = outer;
-    tokio::join!(work(second, 1, "order:3"), work(third, 2, "order:2"));
-    release(all.await.unwrap().unwrap()).await;
-}
-
-#[tokio::test]
-async fn multi_key_caller_does_not_overtake_earlier_waiters() {
-    let four = Processes::<4>::patient().await;
-    let second = |process: usize| {
-        four.locks[process]
-            .lock("order:2", TTL)
-            .wait(PATIENCE)
-            .acquire()
-    };
-    let waits_for_second = async |count: i64| {
-        let length = async || {
-            four.server
-                .call::<i64>(&["LLEN", "queue:{lock:order:2}"])
-                .await
-        };
-        eventually("the caller is queued", PATIENCE, async || {
-            length().await == count
-        })
-        .await;
-    };
-    let first = four.held().await;
-    let both = four.join(1, BOTH_ORDERS).await;
-    let held = second(0).await.unwrap();
-    let earlier = tokio::spawn(second(2));
-    waits_for_second(1).await;
-    release(first).await;
-    waits_for_second(2).await;
-    let later = tokio::spawn(second(3));
-    waits_for_second(3).await;
-    release(held).await;
-    release(granted(earlier).await).await;
-    let both = granted(both).await;
-    assert!(!later.is_finished());
-    release(both).await;
-    release(granted(later).await).await;
 }
 
 #[tokio::test]

@@ -1,31 +1,23 @@
-//! When a waiter sends its next request, and what that request plans.
-
-use tokio::time::advance;
+//! When a waiter sends its next request.
 
 use super::*;
 use crate::backend::tests::spec;
 
 const MS: Duration = Duration::from_millis(1);
 
-fn entry_for(keys: &[&str]) -> QueueEntry {
-    let keys = keys.iter().map(|key| Arc::from(*key)).collect();
-    QueueEntry::new(&LockTarget {
-        keys,
-        ..spec(POLL, Mode::Exclusive).target
-    })
+fn new_entry() -> QueueEntry {
+    QueueEntry::new(&spec(POLL, Mode::Exclusive).target)
 }
 
 fn first() -> QueuePosition {
     QueuePosition {
-        queues: 1,
-        has_joined: true,
         holder_queues: true,
         ..QueuePosition::default()
     }
 }
 
 fn queued_at(position: QueuePosition) -> QueueEntry {
-    let entry = entry_for(&["a"]);
+    let entry = new_entry();
     entry.note_position(position);
     entry
 }
@@ -46,7 +38,7 @@ async fn sleeps(entry: &QueueEntry, signal: &KeyChangeSignal) -> Duration {
 
 #[test]
 fn request_without_a_reply_may_have_joined_the_queue() {
-    let entry = entry_for(&["a"]);
+    let entry = new_entry();
     entry.note_request(true);
     assert!(!entry.is_over());
     entry.note_request(false);
@@ -110,7 +102,7 @@ async fn waiter_retries_when_its_obstacle_expires_or_after_a_second() {
 
 #[tokio::test(start_paused = true)]
 async fn retries_after_key_changes_are_rate_limited() {
-    let entry = entry_for(&["a"]);
+    let entry = new_entry();
     let began = Instant::now();
     let mut requests = 0;
     while began.elapsed() < Duration::from_secs(10) {
@@ -126,47 +118,4 @@ async fn key_change_does_not_shorten_a_yield() {
     let entry = queued_at(first());
     entry.note_yield();
     assert_eq!(sleeps(&entry, &changed()).await, YIELD_FOR);
-}
-
-#[tokio::test(start_paused = true)]
-async fn multi_key_waiter_holds_keys_back_for_longer_after_each_failed_turn() {
-    let entry = entry_for(&["a", "b"]);
-    assert_eq!(entry.plan(true).joins, Joins::Busy);
-    for (joins, millis) in [
-        (Joins::One, 100),
-        (Joins::One, 200),
-        (Joins::All, 400),
-        (Joins::Hold, 800),
-        (Joins::All, 800),
-    ] {
-        assert_eq!(entry.plan(false).joins, joins);
-        entry.note_position(QueuePosition {
-            queues: 2,
-            ..first()
-        });
-        entry.reserve(7);
-        assert!(entry.plan(false).keeps_reservations);
-        assert_eq!(sleeps(&entry, &changed()).await, MS * millis);
-        assert!(!entry.plan(false).keeps_reservations);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn multi_key_waiter_reports_a_position_that_has_not_changed() {
-    let entry = entry_for(&["a", "b"]);
-    let position = QueuePosition {
-        ahead: 3,
-        queues: 2,
-        ..first()
-    };
-    entry.note_position(position);
-    assert_eq!(entry.plan(false).stuck_at, None);
-    advance(POLL).await;
-    assert_eq!(entry.plan(false).stuck_at, Some(3));
-    entry.note_position(QueuePosition {
-        ahead: 2,
-        has_joined: false,
-        ..position
-    });
-    assert_eq!(entry.plan(false).stuck_at, None);
 }

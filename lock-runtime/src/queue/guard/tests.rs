@@ -253,20 +253,33 @@ async fn only_a_connection_failure_is_shared_with_waiters() {
 
 /// Guarantee 10: a caller with two keys acquires them even if other callers keep taking each key.
 #[tokio::test(start_paused = true)]
-async fn earlier_keys_are_held_back_for_longer_after_each_failed_turn() {
-    let mut blocker = Blocker::default();
-    for (key, millis) in [(1, 0), (2, 0), (1, 500), (1, 0), (2, 1_000), (1, 2_000)] {
-        blocker.set(key, false);
-        assert_eq!(blocker.keeps(0, TIMEOUT), millis > 0);
-        assert!(!blocker.keeps(3, TIMEOUT), "a later key is never kept");
-        sleep(MS * millis).await;
-        assert!(blocker.keeps(key, TIMEOUT) && !blocker.keeps(0, TIMEOUT));
-    }
-    blocker.set(2, true);
-    assert!(
-        !blocker.keeps(0, TIMEOUT),
-        "the backend's queue holds keys back instead"
-    );
+async fn a_multi_key_caller_holds_an_earlier_key_back_briefly_after_it_has_lost_it() {
+    let process = Process::new();
+    let second = process.head(&["b"]);
+    let mut both = pin!(process.enter(&["a", "b"], WAITS));
+    assert!(poll_once(both.as_mut()).is_none());
+    let first = process.head(&["a"]);
+    drop(second);
+    assert!(poll_once(both.as_mut()).is_none());
+    let _second = process.head(&["b"]);
+    drop(first);
+    assert!(poll_once(both.as_mut()).is_none());
+    let began = Instant::now();
+    assert!(process.enter(&["a"], WAITS).await.is_ok());
+    assert_eq!(began.elapsed(), HOLD_BACK);
+}
+
+/// Guarantee 10: without its guard, the waiter could not claim a reservation.
+#[tokio::test(start_paused = true)]
+async fn a_multi_key_grant_does_not_displace_the_waiting_head_of_one_key() {
+    let process = Process::new();
+    let both = process.head(&["a", "b"]);
+    both.on_held(1, true, &Watch::default());
+    let waiter = process.head(&["a"]);
+    waiter.on_held(0, true, &Watch::default());
+    assert!(both.resume());
+    let _holder = grant(both, MS).await;
+    assert!(waiter.resume());
 }
 
 /// Guarantee 10: the process keeps its position in the backend's queue for as long as it has

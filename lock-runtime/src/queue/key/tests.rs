@@ -757,10 +757,8 @@ mod preemption {
         assert_eq!(key.waits(&later), Some(OVERDUE));
     }
 
-    /// The backend excludes all other callers, so it will reject the caller that preempted the
-    /// head.
     #[test]
-    fn a_grant_makes_a_preempted_caller_the_head_again() {
+    fn a_grant_makes_a_preempted_caller_the_head_again_if_its_successor_is_overdue() {
         let mut key = Key::new();
         let preempted = key.head(waiting());
         let head = key.waiter(waiting());
@@ -768,6 +766,7 @@ mod preemption {
         key.advance(OVERDUE);
         let head = key.admitted(&head);
         let lease = granted_lease(TTL);
+        drop(key.queue.step_aside(head, lease.granted.instant()));
         assert_eq!(woken(&key.queue.on_grant(preempted, &lease)), [later.id]);
         assert_eq!(key.waits(&later), Some(RECHECK), "waits for the lease");
 

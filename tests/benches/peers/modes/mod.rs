@@ -74,11 +74,13 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
                 format!("{:.0}", measured.cpu * 1e6),
                 format!("{:.2}", measured.cpu / first_cpu),
             ]);
-            judge(
-                &format!("{}, {body:?} bodies, {processes} processes", kind.name()),
-                &measured,
-                report,
-            );
+            let row = format!("{}, {body:?} bodies, {processes} processes", kind.name());
+            if matches!(kind, Kind::SameKeys | Kind::OverlappingKeys) {
+                // Multi-key calls do not queue, so neither their cost nor their order is promised.
+                report.failures(&row, FLAVOUR, measured.errors);
+            } else {
+                judge(&row, &measured, report);
+            }
         }
     }
     println!("{}", table.markdown());

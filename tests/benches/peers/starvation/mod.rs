@@ -15,7 +15,6 @@ use crate::report::Report;
 use crate::runtimes::Flavour;
 
 pub(crate) mod remote;
-pub(crate) mod several;
 pub(crate) mod writer;
 
 /// The minimum pause before each measured call. During the pause, only the background tasks

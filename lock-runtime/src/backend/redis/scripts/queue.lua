@@ -1,5 +1,5 @@
 -- Releases a lock, requests it, or does both atomically, in FIFO order with other processes. It serves every kind of lock.
--- queue_call.lua describes the arguments.
+-- A request is for one key. The release of a multi-key lock passes each key on. queue_call.lua describes the arguments.
 --
 -- Whenever the first waiter fits into the lock, `advance` *reserves* the lock for it: it writes the entry's value to the key
 -- for at most a second, and notifies the process. The waiter then *claims* the lock with an ordinary request, for which its
@@ -11,7 +11,7 @@
 -- Returns:
 -- * Without a request: the reply of the release script, or 2 if the token was only queued.
 -- * If the request was not made: 1 if the lock was released, 0 if it was not held.
--- * Granted: {0, fencing token or 0}. Refused: {index of the key, ms until it may be free or a negative number}.
+-- * Granted: {0, fencing token or 0}. Refused: {1, ms until it may be free or a negative number}.
 --   Both are followed by pairs of a name and a value: see `granted` and `refused`.
 
 -- No token of this crate is this long. Other clients may store values of any size.
@@ -97,14 +97,6 @@ local function withdraw(lock)
   return #entries > 0 or reservation ~= nil
 end
 
--- Gives up the caller's turn or position, and passes the lock on.
-local function leave(lock)
-  if lock.position or find_holder(lock, own_values) then
-    withdraw(lock)
-    advance(lock, not is_yielding)
-  end
-end
-
 ---- Notifications ----
 
 -- Returns the member of a sorted set at this rank by expiry, and the ms until it expires.
@@ -130,7 +122,7 @@ local function message_to_first(lock, entry)
 end
 
 local function notify_first(lock)
-  local entry = first_entry(lock)
+  local entry = lock.next_in and first_entry(lock)
   while entry and lock.position ~= 0 do
     if entry.length > 0 and notify(lock, entry, message_to_first(lock, entry)) then
       return
@@ -154,57 +146,53 @@ local function notify_holder(lock)
   return is_notified
 end
 
-local function notify_first_waiters()
-  for _, lock in ipairs(locks) do
-    if lock.next_in then
-      notify_first(lock)
-    end
-  end
-end
-
--- Stops tracking the absent keys, except for the lock `watched`. This must follow the last read.
-local function untrack(watched)
-  for index, key in ipairs(args.tracked and KEYS or {}) do
-    if not watched or index ~= watched.index then
-      probe({key})
-    end
+-- Stops tracking the absent keys from this index on. This must follow the last read.
+local function untrack(from)
+  if args.tracked then
+    probe({unpack(KEYS, from)})
   end
 end
 
 ---- Releasing ----
 
+local retention = tonumber(args.retention) or 0
+
 -- Returns the indices of the keys that did not hold the token.
 local function release()
-  local retention = tonumber(args.retention) or 0
-  local lost = (args.limit and shared_release or exclusive_release)(lock_keys, {args.release, ms(retention)})
-  if #lost > 0 then
-    return lost
-  end
-  -- The times are the same for all locks, for clients that need several.
+  local lost = (args.limit and shared_release or exclusive_release)({unpack(KEYS, 1, key_count)}, {args.release, ms(retention)})
+  -- The times are the same for all locks, for callers that need several.
   local period = tonumber(args.yield_every)
-  is_yielding = retention == 0 and math.floor(now / period) ~= math.floor(since / period) and now - since >= period / 4
-  for _, lock in ipairs((is_yielding or retention > 0) and locks or {}) do
-    -- Waiters must learn of a long retention immediately, because it may mean that their work is done.
-    lock.next_in = retention <= RESERVATION and retention + 1 or 0
-  end
+  local is_due = math.floor(now / period) ~= math.floor(since / period) and now - since >= period / 4
+  is_yielding = #lost == 0 and retention == 0 and is_due
   return lost
 end
 
--- Ends a call that makes no request. Returns true if the token was queued.
-local function pass_on()
-  local was_queued = false
-  for _, lock in ipairs(locks) do
-    was_queued = args.queued and withdraw(lock) or was_queued
-    advance(lock, not is_yielding)
+-- Returns the state of a lock after `release`.
+local function released_lock(index, lost)
+  local lock = lock_at(index)
+  if is_yielding or #lost == 0 and retention > 0 then
+    -- Waiters must learn of a long retention immediately, because it may mean that their work is done.
+    lock.next_in = retention <= RESERVATION and retention + 1 or 0
   end
-  notify_first_waiters()
-  untrack()
+  return lock
+end
+
+-- Ends a call that makes no request. Returns true if the token was queued.
+local function pass_on(lost)
+  local was_queued = false
+  for index = 1, key_count do
+    local lock = released_lock(index, lost)
+    was_queued = args.queued and withdraw(lock)
+    advance(lock, not is_yielding)
+    notify_first(lock)
+  end
+  untrack(1)
   return was_queued
 end
 
 -- Returns true if an earlier copy of this call has released the lock and made the request.
-local function is_duplicate()
-  return find_holder(locks[1], {args.token, own_values[1]}) or #find_entries(locks[1], {own_values[1]}) > 0
+local function is_duplicate(lock)
+  return find_holder(lock, {args.token, own_values[1]}) or #find_entries(lock, {own_values[1]}) > 0
 end
 
 ---- Acquiring ----
@@ -225,51 +213,34 @@ local function refresh_entry(lock)
   end
 end
 
--- The values that do not keep the caller out of a lock.
-local function replaceable_values()
-  local values = {unpack(own_values)}
+-- Requests the lock unless another process is ahead. Returns the reply of the acquire script, or {1}.
+local function acquire(lock)
+  -- These values do not keep the caller out of the lock.
+  local replaceable = {unpack(own_values)}
   for _, token in ipairs(args.abandoned) do
-    table.insert(values, token)
+    table.insert(replaceable, token)
   end
-  return values
+  local is_behind = lock.has_waiters and not args.shares_turn and lock.position ~= 0
+  if is_yielding or is_behind and not find_holder(lock, {args.token, unpack(replaceable)}) then
+    return {1}
+  elseif args.limit then
+    return shared_acquire({lock.key}, {args.token, args.ttl, args.limit, '0', unpack(replaceable)})
+  end
+  return exclusive_acquire({lock.key, KEYS[3]}, {args.token, args.ttl, '1', args.fence_expiry or '0', unpack(replaceable)})
 end
 
-local function is_behind_waiters(lock)
-  local has_turn = args.shares_turn or lock.position == 0
-  return lock.has_waiters and not has_turn and not find_holder(lock, {args.token, unpack(replaceable_values())})
-end
-
--- Requests the lock unless another process is ahead. Returns the reply of the acquire script, or the index of that key.
-local function acquire()
-  for _, lock in ipairs(locks) do
-    if is_yielding or is_behind_waiters(lock) then
-      return {lock.index}
-    end
+local function granted(lock, fence)
+  if lock.position then
+    redis.call('LREM', lock.queue, 1, own_entry())
+    lock.position = nil
+    lock.next_in = lock.next_in or RESERVATION + 1
   end
-  if args.limit then
-    return shared_acquire(lock_keys, {args.token, args.ttl, args.limit, '0', unpack(replaceable_values())})
+  if lock.has_waiters then
+    advance(lock, true)
   end
-  local keys = {unpack(lock_keys)}
-  table.insert(keys, KEYS[2 * #locks + 1])
-  return exclusive_acquire(keys, {args.token, args.ttl, args.keys, args.fence_expiry or '0', unpack(replaceable_values())})
-end
-
-local function granted(fence)
-  local others_wait = 0
-  for _, lock in ipairs(locks) do
-    if lock.position then
-      redis.call('LREM', lock.queue, 1, own_entry())
-      lock.position = nil
-      lock.next_in = lock.next_in or RESERVATION + 1
-    end
-    if lock.has_waiters then
-      advance(lock, true)
-    end
-    others_wait = lock.has_waiters and 1 or others_wait
-  end
-  notify_first_waiters()
-  untrack()
-  return {0, fence, 'others_wait', others_wait, 'since', since, 'now', now}
+  notify_first(lock)
+  untrack(1)
+  return {0, fence, 'others_wait', lock.has_waiters and 1 or 0, 'since', since, 'now', now}
 end
 
 ---- Waiting ----
@@ -288,104 +259,22 @@ local function find_conflict(lock)
   end
 end
 
-local function is_busy(lock)
-  return not find_holder(lock, own_values) and (lock.has_waiters or find_conflict(lock) ~= nil)
-end
-
-local function join(lock)
-  -- A caller that cannot be queued is still notified of changes to the lock.
-  local length = redis.pcall('RPUSH', lock.queue, own_entry())
-  lock.position = type(length) == 'number' and length - 1 or nil
-end
-
--- Returns true if the caller would wait behind another caller of several keys, which may in turn wait for this one.
-local function has_rival()
-  for _, lock in ipairs(locks) do
-    if not find_holder(lock, own_values) then
-      local values = redis.pcall('LRANGE', lock.queue, 0, -1)
-      table.insert(values, find_conflict(lock) or '')
-      for _, value in ipairs(values) do
-        if tonumber(string.match(value, ' reserved %a+ (%d+)$') or 1) > 1 then
-          return true
-        end
-      end
-    end
-  end
-  return false
-end
-
--- Joins the queue of the key that refused the caller. A caller of several keys may join others, depending on `joins`:
---   one   None. It gives up its reservations, so it keeps no key from anybody.
---   busy  Those of the keys that are not available.
---   all   All of them. It gives up a reservation if the key has waiters. Callers that join in one step have the same order in
---         every queue, so they never wait for each other.
---   hold  All of them, but it keeps its reservations unless it has a rival. This helps if one queue is much longer.
-local function join_queues(refusing)
-  local holds = args.joins == 'hold' and not has_rival()
-  for _, lock in ipairs(locks) do
-    if lock == refusing or args.joins == 'one' or lock.has_waiters and not holds then
-      leave(lock)
-    end
-    if lock == refusing or args.joins == 'busy' and is_busy(lock) then
-      join(lock)
-    elseif (args.joins == 'all' or args.joins == 'hold') and not find_holder(lock, own_values) then
-      join(lock)
-      advance(lock, true)
-    end
-  end
-end
-
--- Returns the lock in whose queue the caller is furthest back, or nil if it has no entry.
-local function furthest_queue()
-  local furthest
-  for _, lock in ipairs(locks) do
-    if lock.position and (not furthest or lock.position > furthest.position) then
-      furthest = lock
-    end
-  end
-  return furthest
-end
-
--- Stops a caller of several keys from holding back keys that it cannot use soon.
-local function leave_other_keys(furthest)
-  local is_stuck = args.stuck_at and furthest.position >= tonumber(args.stuck_at)
-  for _, lock in ipairs(locks) do
-    if lock ~= furthest and (is_stuck or not args.keeps and not lock.position) then
-      leave(lock)
-    end
-  end
-end
-
--- Returns the fields that describe the caller's entries:
---   ahead           the number of processes before it, in the queue of `watched`
---   queues          the number of its entries
---   reserved        the number of keys that are reserved for it
---   joined          1 if the entries are new
+-- Returns the fields that describe the caller's entry:
+--   ahead           the number of processes before it
 --   yielding        1 if this call has left the lock free
 --   holder_queues   0 if the holder will not release through the queue
 --   head_expires    the ms until the first entry expires, unless its process renews it
-local function describe_entries(watched, has_joined)
-  local fields = {ahead = watched.position, queues = 0, reserved = 0, holder_queues = 1}
-  fields.joined = has_joined and 1 or 0
-  fields.yielding = is_yielding and 1 or 0
-  for _, lock in ipairs(locks) do
-    if lock.position then
-      fields.queues = fields.queues + 1
-      -- Earlier versions may need the queue for longer.
-      if redis.call('PTTL', lock.queue) < tonumber(args.entry_life) then
-        redis.pcall('PEXPIRE', lock.queue, ms(args.entry_life))
-      end
-      local holder_queues = not (has_joined or lock.position == 0) or notify_holder(lock)
-      if lock == watched and not holder_queues then
-        fields.holder_queues = 0
-      end
-    elseif find_holder(lock, own_values) then
-      fields.reserved = fields.reserved + 1
-    end
+local function describe_entry(lock, has_joined)
+  -- Earlier versions may need the queue for longer.
+  if redis.call('PTTL', lock.queue) < tonumber(args.entry_life) then
+    redis.pcall('PEXPIRE', lock.queue, ms(args.entry_life))
   end
-  local deadline = first_entry(watched).deadline
-  fields.head_expires = deadline and deadline - now
-  return fields
+  local holder_queues = not (has_joined or lock.position == 0) or notify_holder(lock)
+  local deadline = first_entry(lock).deadline
+  return {
+    'ahead', lock.position, 'yielding', is_yielding and 1 or 0, 'holder_queues', holder_queues and 1 or 0,
+    'head_expires', deadline and deadline - now or -1
+  }
 end
 
 -- Returns the ms until the lock may be free, and who blocks it as in the acquire scripts. If the lock has room and is only due
@@ -398,65 +287,56 @@ local function describe_holder(lock, reply)
   end
   if value and is_reservation(value) or type(redis.pcall('GET', lock.key)) == 'string' then
     return left or RESERVATION, {#value, string.sub(value, 1, MAX_VALUE)}
-  elseif reply[1] == lock.index and reply[2] then
+  elseif reply[2] then
     return reply[2], {unpack(reply, 3)}
   end
   return left or RESERVATION, {}
 end
 
-local function refused(reply)
-  local refusing, furthest = locks[reply[1]], furthest_queue()
-  local has_joined = args.joins and not furthest
-  if has_joined then
-    join_queues(refusing)
-  elseif args.joins then
-    leave_other_keys(furthest)
-  elseif args.queued then
-    for _, lock in ipairs(locks) do
-      leave(lock)
-    end
+local function refused(lock, reply)
+  local joins = args.waits and not lock.position
+  -- A caller gives up a reservation that it cannot use, and its position after its last attempt.
+  if args.queued and not (args.waits and lock.position) and withdraw(lock) then
+    advance(lock, not is_yielding)
   end
-  notify_first_waiters()
-  local watched = furthest_queue() or refusing
-  local fields = watched.position and describe_entries(watched, has_joined) or {}
+  if joins then
+    -- A caller that cannot be queued is still notified of changes to the lock.
+    local length = redis.pcall('RPUSH', lock.queue, own_entry())
+    lock.position = type(length) == 'number' and length - 1 or nil
+  end
+  notify_first(lock)
+  local fields = lock.position and describe_entry(lock, joins) or {}
   -- This read follows all writes, so that the next change of the lock is tracked.
-  local left, holder = describe_holder(watched, reply)
-  untrack(watched)
-  local result = {watched.index, left, 'holder', holder}
-  for name, value in pairs(fields) do
-    table.insert(result, name)
-    table.insert(result, value)
-  end
-  return result
+  local left, holder = describe_holder(lock, reply)
+  untrack(2)
+  return {1, left, 'holder', holder, unpack(fields)}
 end
 
-local function request()
-  -- A waiting newcomer reserves nothing: the lock may be free on purpose, and the first waiter retries by itself.
-  local is_newcomer = args.joins and not args.queued and not args.release
-  for _, lock in ipairs(locks) do
-    if args.queued then
-      refresh_entry(lock)
-    end
-    advance(lock, not is_yielding and not is_newcomer)
+local function request(lock)
+  if args.queued then
+    refresh_entry(lock)
   end
-  local reply = acquire()
+  -- A waiting newcomer reserves nothing: the lock may be free on purpose, and the first waiter retries by itself.
+  local is_newcomer = args.waits and not args.queued and not args.release
+  advance(lock, not is_yielding and not is_newcomer)
+  local reply = acquire(lock)
   if reply.err then
     return reply
   end
-  return reply[1] == 0 and granted(reply[2]) or refused(reply)
+  return reply[1] == 0 and granted(lock, reply[2]) or refused(lock, reply)
 end
 
 if not args.release then
-  return request()
+  return request(lock_at(1))
 end
 local lost = release()
 if not args.token then
-  return pass_on() and #lost > 0 and 2 or lost
-elseif #lost == 0 and retry_if_moved(locks[1].key) then
-  pass_on()
+  return pass_on(lost) and #lost > 0 and 2 or lost
+elseif #lost == 0 and retry_if_moved(KEYS[1]) then
+  pass_on(lost)
   return 1
-elseif #lost > 0 and not is_duplicate() then
-  untrack()
+elseif #lost > 0 and not is_duplicate(lock_at(1)) then
+  untrack(1)
   return 0
 end
-return request()
+return request(released_lock(1, lost))

@@ -1,11 +1,11 @@
 -- The arguments of queue.lua. This is prepended to it.
 --
--- KEYS: the locks, then their queues, then the fencing counter if a fencing token is requested.
+-- KEYS: the lock, its queue, and the fencing counter if a fencing token is requested. The release of a multi-key lock names
+-- all its keys, and then their queues.
 -- ARGV: pairs of a name and a value. An absent flag is false.
 --
 -- For every call:
---   keys          the number of locks
---   suffix        ' reserved MODE KEYS', which turns a token into the value of its reservation
+--   suffix        ' reserved MODE 1', which turns a token into the value of its reservation
 --   limit         absent for an exclusive lock, else the maximum number of holders or 0 for no limit
 --   queued        flag: the caller may have an entry. Only then is a whole queue read.
 --   tracked       flag: the connection uses CLIENT TRACKING
@@ -22,10 +22,8 @@
 --   inherits      (repeated) the value of an earlier caller of this process, whose entry or reservation this caller takes over
 --   channel       where the caller listens
 --   entry_life    for how many ms its entries stay valid
---   joins         absent if the caller does not wait. Else the queues that it joins if it has no entry: see `join_queues`.
+--   waits         flag: the caller stays in the queue if it is refused
 --   shares_turn   flag: the caller is a reader whose process has just had its turn, so it does not queue
---   keeps         flag: the caller keeps its reservations while it has entries for other keys
---   stuck_at      a position. If the caller is still this far back in one queue, it leaves the others.
 local args = {abandoned = {}, inherits = {}}
 for at = 1, #ARGV, 2 do
   local name, value = ARGV[at], ARGV[at + 1]
@@ -41,14 +39,13 @@ local node = args.node or ''
 -- The clock of another node may have been ahead.
 local since = math.min(tonumber(args.since) or now, now)
 
--- The state of each lock during this call:
---   key, queue, index
+local key_count = args.token and 1 or #KEYS / 2
+
+-- Returns the state of one lock during this call. It later gets these fields:
 --   position     the caller's position in the queue, counted from 0
 --   has_waiters  the queue is not empty
 --   next_in      in how many ms the first waiter has to retry, if it must be told
-local locks, lock_keys = {}, {}
-for index = 1, tonumber(args.keys) do
-  locks[index] = {key = KEYS[index], queue = KEYS[args.keys + index], index = index}
-  lock_keys[index] = KEYS[index]
+local function lock_at(index)
+  return {key = KEYS[index], queue = KEYS[key_count + index]}
 end
 

@@ -1,7 +1,8 @@
 -- The entries of a wait queue, and the messages to their processes. This is prepended to queue.lua.
 --
 -- A queue is a list with one entry for each waiting process: 'CHANNEL DEADLINE TOKEN reserved MODE KEYS'. Everything from the
--- token on is the entry's *value*, which a reservation writes to the lock. Format 2 wrote 'CHANNEL MS TOKEN' instead.
+-- token on is the entry's *value*, which a reservation writes to the lock. KEYS is 1, unless an earlier version has queued a
+-- multi-key call, whose entry is served like any other. Format 2 wrote 'CHANNEL MS TOKEN' instead.
 
 -- A stalled waiter may delay the next one by a second, including that waiter's request.
 local RESERVATION = 900

@@ -66,6 +66,15 @@ impl RedisBackend {
             .then_some((queue, runtime, connection))
     }
 
+    /// Like [`usable_queue`](Self::usable_queue), for an acquisition. A multi-key caller does not
+    /// queue, because it would keep some keys from others while it waits for the rest.
+    pub(crate) fn joinable_queue(
+        &self,
+        target: &LockTarget,
+    ) -> Option<(&WaitQueue, Handle, Connection)> {
+        (target.keys.len() == 1).then(|| self.usable_queue(target))?
+    }
+
     /// Returns `true` if a release may have to serve waiters, or to remove the target itself from
     /// the queue (`may_be_queued`). Readers and permit holders are not told of waiters, so they
     /// always check.
@@ -97,9 +106,6 @@ impl RedisBackend {
             .take_contention(&target.token)
             .and_then(|lock| lock.since);
         let releases = Some((&*target.token, Retained::new(retention)));
-        if !may_be_queued {
-            queue.note_release(target);
-        }
         Some(QueueOp {
             queue,
             runtime,
@@ -152,12 +158,12 @@ impl RedisBackend {
         reply: &mut Reply,
     ) -> Result<Option<AcquireReply>, StoreError> {
         let attempt = op.attempt(&reply.value, reply.changed.take())?;
-        if let Some(AcquireReply::Held { key, watch }) = &attempt
-            && let Some(key) = op.target.keys.get(*key).filter(|_| watch.is_queued)
+        if let Some(AcquireReply::Held { watch, .. }) = &attempt
+            && watch.is_queued
             && let Some((.., connection)) = self.usable_queue(op.target)
             && let Some(owned) = connection.as_owned()
         {
-            owned.listen_for(key);
+            owned.listen_for(&op.target.keys[0]);
         }
         Ok(attempt)
     }
@@ -201,6 +207,7 @@ impl RedisBackend {
             .router
             .connection(&self.route(target).with(Priority::Urgent), deadline)
             .await?;
+        let deadline = deadline.with_time_to_reply(self.client.response_timeout);
         if let Some(op) = self.queued_release(target, retention, may_be_queued)
             && let Some(reply) = self.execute_queue_op(&op, sent, deadline).await
         {
@@ -224,6 +231,7 @@ impl RedisBackend {
                 .admit(&self.route(target), in_doubt, deadline)
                 .await?;
         }
+        let deadline = deadline.with_time_to_reply(self.client.response_timeout);
         if let Some(op) = self.queued_attempt(target, options, in_doubt).await
             && let Some(reply) = self.execute_queue_op(&op, in_doubt, deadline).await
             && let Some(attempt) = self.queue_attempt(&op, &mut reply?)?
@@ -257,10 +265,9 @@ impl RedisBackend {
         options: AcquireOptions<'a>,
         in_doubt: &InDoubt,
     ) -> Option<QueueOp<'a>> {
-        let (queue, runtime, connection) = self.usable_queue(target)?;
+        let (queue, runtime, connection) = self.joinable_queue(target)?;
         let mut waiter = QueueRequest {
             entry: None,
-            plan: None,
             inherits: queue.departed(options.abandoned),
             options,
         };
@@ -282,8 +289,6 @@ impl RedisBackend {
             waiter
                 .inherits
                 .extend(earlier.filter(|earlier| !waiter.inherits.contains(earlier)));
-            waiter.plan = (options.queues == QueueAction::Stays)
-                .then(|| entry.plan(queue.has_just_held(target)));
             waiter.entry = Some(entry);
         }
         let since = waiter
@@ -372,10 +377,8 @@ impl RedisBackend {
             queues: QueueAction::Stays,
             ..AcquireOptions::default()
         };
-        let plan = Some(entry.plan(false));
         let waiter = QueueRequest {
             entry: Some(entry),
-            plan,
             inherits: earlier.into_iter().collect(),
             options,
         };

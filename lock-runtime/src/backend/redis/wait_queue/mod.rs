@@ -12,12 +12,11 @@
 //!    claims the lock with its next request.
 //! 3. A process that no longer subscribes, or has stopped renewing its entry, is skipped.
 //!
-//! While no other process waits, callers of one process pass a plain lock on directly, in one round
-//! trip. That skips nobody: a new waiter's notification arrives on the holder's connection before
-//! the reply to its next request.
+//! A grant by that script begins the process's *turn*. For [`TURN`], its callers pass a plain lock
+//! on directly, in one round trip. The next release goes through the script again.
 //!
-//! Other clients need not know the queue. Anyone can acquire a free lock, and a lock that is passed
-//! on without a break *yields* at fixed intervals: it is left free briefly for clients that poll.
+//! Multi-key calls and other clients do not queue. Anyone can acquire a free lock, and a lock that
+//! is passed on without a break *yields* at fixed intervals: it is left free briefly for them.
 //!
 //! In a Cluster, every node forwards published messages but counts only its own subscribers. So
 //! each message starts with its node's id, and a connection ignores those of other nodes.
@@ -38,7 +37,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 pub(crate) use self::op::QueueOp;
-use crate::backend::queue_entry::{HOLD_BACK, QueueEntry};
+use crate::backend::queue_entry::QueueEntry;
 use crate::backend::redis::client::hooks::Subscriber;
 use crate::backend::redis::client::router::slots::same_slot;
 use crate::backend::{InDoubt, LockTarget, TokenState as _};
@@ -46,8 +45,12 @@ use crate::types::error::StoreError;
 use crate::types::holder::without_reservation;
 use crate::types::util::{LiveMap, lock, millis_ceil};
 
-/// The interval at which a busy lock is left free briefly.
-const YIELD_EVERY: Duration = Duration::from_millis(200);
+/// How long a process passes a lock among its own callers. A hand-off to another process takes one
+/// more round trip, and each process ahead in the queue delays a waiter by this time and one body.
+const TURN: Duration = Duration::from_millis(20);
+/// The interval at which a busy lock is left free briefly. It is prime, so that a client that polls
+/// at a round interval does not miss every time.
+const YIELD_EVERY: Duration = Duration::from_millis(173);
 /// Above this many contended locks, records older than [`RETENTION`] are dropped. Their waiters
 /// still notice the release.
 const PRUNE_THRESHOLD: usize = 1024;
@@ -64,10 +67,8 @@ pub(crate) struct WaitQueue {
     /// This manager's waiters by token. They are notified even if they have left or their
     /// connection was replaced.
     waiters: Mutex<LiveMap<Arc<str>, Weak<QueueEntry>>>,
-    /// The single-key waiter that last used each key's queue. The next one takes its entry over.
+    /// The waiter that last used each key's queue. The next one takes its entry over.
     last_waiters: Mutex<LiveMap<Arc<str>, Weak<QueueEntry>>>,
-    /// When this manager last released each key of a contended multi-key lock.
-    released: Mutex<LiveMap<Arc<str>, Instant>>,
     /// When the server last rejected the queue, and the reason until it has been reported.
     refused: Mutex<(Option<Instant>, Option<StoreError>)>,
 }
@@ -78,33 +79,30 @@ pub(crate) struct Contention {
     /// Since when the lock has been held without a break, in milliseconds of the server clock.
     pub(crate) since: Option<u64>,
     noted: Instant,
-    /// Another process is known to wait.
-    by_others: bool,
-    /// When the lock may have to yield, so that a release must go through the queue. `None` means
-    /// now.
-    check_at: Option<Instant>,
+    /// From then on, a release must go through the queue. `None` if no turn has begun.
+    turn_ends: Option<Instant>,
 }
 
 impl Contention {
     /// Returns `true` if the lock may pass to a caller of this process without checking the queue.
     pub(crate) fn allows_local_handoff(&self) -> bool {
-        !self.by_others && self.check_at.is_some_and(|at| Instant::now() < at)
+        self.turn_ends.is_some_and(|at| Instant::now() < at)
     }
 }
 
-/// Inserts a value. Pruning only before the map grows keeps it within twice the number of live
-/// values.
-fn insert_pruned<V>(
-    map: &Mutex<LiveMap<Arc<str>, V>>,
+/// Inserts an entry and returns the one that it replaces. Pruning only before the map grows keeps
+/// it within twice the number of live entries.
+fn insert_pruned(
+    map: &Mutex<LiveMap<Arc<str>, Weak<QueueEntry>>>,
     name: &Arc<str>,
-    value: V,
-    is_live: impl Fn(&V) -> bool,
-) -> Option<V> {
+    entry: &Arc<QueueEntry>,
+) -> Option<Arc<QueueEntry>> {
     let mut map = lock(map);
     if map.len() == map.capacity() {
-        map.retain(|_, value| is_live(value));
+        map.retain(|_, entry| entry.strong_count() > 0);
     }
-    map.insert(Arc::clone(name), value)
+    map.insert(Arc::clone(name), Arc::downgrade(entry))?
+        .upgrade()
 }
 
 impl WaitQueue {
@@ -117,7 +115,6 @@ impl WaitQueue {
             contended: Mutex::default(),
             waiters: Mutex::default(),
             last_waiters: Mutex::default(),
-            released: Mutex::default(),
             refused: Mutex::default(),
         })
     }
@@ -145,18 +142,8 @@ impl WaitQueue {
         in_doubt: &InDoubt,
     ) -> (Arc<QueueEntry>, Option<Arc<str>>) {
         let entry = QueueEntry::for_token(in_doubt, target);
-        let is_live = |entry: &Weak<QueueEntry>| entry.strong_count() > 0;
-        insert_pruned(
-            &self.waiters,
-            entry.token(),
-            Arc::downgrade(&entry),
-            is_live,
-        );
-        let [key] = &*target.keys else {
-            return (entry, None);
-        };
-        let earlier = insert_pruned(&self.last_waiters, key, Arc::downgrade(&entry), is_live);
-        let earlier = earlier.and_then(|earlier| earlier.upgrade());
+        insert_pruned(&self.waiters, entry.token(), &entry);
+        let earlier = insert_pruned(&self.last_waiters, &target.keys[0], &entry);
         let earlier = earlier.filter(|earlier| !Arc::ptr_eq(earlier, &entry) && !earlier.is_over());
         (entry, earlier.map(|earlier| Arc::clone(earlier.value())))
     }
@@ -172,26 +159,6 @@ impl WaitQueue {
             .filter(|entry| !entry.is_over())
             .map(|entry| Arc::clone(entry.value()))
             .collect()
-    }
-
-    fn note_release(&self, target: &LockTarget) {
-        if target.keys.len() > 1 {
-            for key in &target.keys {
-                insert_pruned(&self.released, key, Instant::now(), |at| {
-                    at.elapsed() < HOLD_BACK
-                });
-            }
-        }
-    }
-
-    /// Returns `true` if this manager has just released all these keys, so that none of them is in
-    /// a long hold.
-    fn has_just_held(&self, target: &LockTarget) -> bool {
-        let released = lock(&self.released);
-        target
-            .keys
-            .iter()
-            .all(|key| released.get(key).is_some_and(|at| at.elapsed() < HOLD_BACK))
     }
 
     /// Handles a message of `queue.lua`:
@@ -216,72 +183,42 @@ impl WaitQueue {
             (_, Some((since, token))) if first.parse::<u64>().is_ok() => {
                 self.waiter(token)?.reserve(since.parse().ok()?);
             }
-            _ => {
-                let lock = Contention {
-                    since: None,
-                    noted: Instant::now(),
-                    by_others: true,
-                    check_at: None,
-                };
-                self.remember(message, lock);
-            }
+            _ => self.remember(message, None, None),
         }
         Some(())
     }
 
-    /// Records that the queue script has granted a lock at the server time `now`.
-    fn note_grant(&self, token: &str, by_others: bool, since: Option<u64>, now: u64) {
-        let noted = Instant::now();
+    /// Records that the queue script has granted a lock at the server time `now`, which begins a
+    /// turn. The turn ends early if a yield is due, so that all locks are free at the same time.
+    fn note_grant(&self, token: &str, since: Option<u64>, now: u64) {
         let period = millis_ceil(YIELD_EVERY);
-        let check_at = Some(noted + Duration::from_millis(period - now % period));
-        self.remember(
-            token,
-            Contention {
-                since,
-                noted,
-                by_others,
-                check_at,
-            },
-        );
+        let turn = TURN.min(Duration::from_millis(period - now % period));
+        self.remember(token, since, Some(Instant::now() + turn));
     }
 
     /// Moves the contention record to the next token after a local hand-off.
     fn note_local_handoff(&self, lock: Contention, from: &str, to: &str) {
-        // A process that joined meanwhile was announced before the reply, under the old token.
-        let by_others = self.take_contention(from).is_some() || lock.by_others;
-        self.remember(
-            to,
-            Contention {
-                noted: Instant::now(),
-                by_others,
-                ..lock
-            },
-        );
+        // A process that joined meanwhile was announced under the old token.
+        self.take_contention(from);
+        self.remember(to, lock.since, lock.turn_ends);
     }
 
-    /// Merges a record with the one that the token already has. A notification can overtake the
-    /// reply to a grant.
-    fn remember(&self, token: &str, lock: Contention) {
+    /// Records that a lock is contended. The notification of a waiter does not end a turn.
+    fn remember(&self, token: &str, since: Option<u64>, turn_ends: Option<Instant>) {
+        let noted = Instant::now();
         let mut contended = self.contended();
         if contended.len() >= PRUNE_THRESHOLD {
-            contended.retain(|_, contended| {
-                lock.noted.saturating_duration_since(contended.noted) < RETENTION
-            });
+            contended.retain(|_, lock| noted.saturating_duration_since(lock.noted) < RETENTION);
         }
         // Any client can publish such messages, so the map needs a hard limit.
         if contended.len() < 8 * PRUNE_THRESHOLD {
-            let known = contended.entry(token.into()).or_insert(lock);
-            let by_others = known.by_others || lock.by_others;
-            let of_grant = if lock.check_at.is_some() {
-                lock
-            } else {
-                *known
+            let known = contended.get(token);
+            let lock = Contention {
+                since: since.or(known.and_then(|known| known.since)),
+                noted,
+                turn_ends: turn_ends.or(known.and_then(|known| known.turn_ends)),
             };
-            *known = Contention {
-                noted: lock.noted,
-                by_others,
-                ..of_grant
-            };
+            contended.insert(token.into(), lock);
         }
     }
 

@@ -7,9 +7,7 @@ use redis::{Cmd, Value};
 use tokio::runtime::Handle;
 
 use super::{WaitQueue, YIELD_EVERY};
-use crate::backend::queue_entry::{
-    ENTRY_LIFE, Joins, QueueEntry, QueuePosition, WaitPlan, reservation_suffix,
-};
+use crate::backend::queue_entry::{ENTRY_LIFE, QueueEntry, QueuePosition, reservation_suffix};
 use crate::backend::redis::client::connection::owned::Owned;
 use crate::backend::redis::client::connection::tracking::Changes;
 use crate::backend::redis::client::error;
@@ -42,8 +40,6 @@ pub(crate) struct QueueOp<'a> {
 pub(crate) struct QueueRequest<'a> {
     /// `None` if the caller has no `wait`.
     pub(super) entry: Option<Arc<QueueEntry>>,
-    /// `None` if the caller leaves the queue when it is refused.
-    pub(super) plan: Option<WaitPlan>,
     /// The values of this process's earlier callers, whose entries and reservations the request
     /// takes over.
     pub(super) inherits: Vec<Arc<str>>,
@@ -89,8 +85,7 @@ impl QueueOp<'_> {
             Mode::Shared => Some(0),
             Mode::Permits(limit) => Some(limit),
         };
-        cmd.arg(("keys", target.keys.len()))
-            .arg(("suffix", reservation_suffix(target)));
+        cmd.arg(("suffix", reservation_suffix(target)));
         cmd.arg(limit.map(|limit| ("limit", limit)));
         cmd.arg(flag(
             "queued",
@@ -126,21 +121,9 @@ impl QueueOp<'_> {
         for value in &waiter.inherits {
             cmd.arg(("inherits", &**value));
         }
-        cmd.arg(flag(
-            "shares_turn",
-            waiter.options.queues == QueueAction::SharesTurn,
-        ));
-        if let Some(plan) = waiter.plan {
-            let joins = match plan.joins {
-                Joins::One => "one",
-                Joins::Busy => "busy",
-                Joins::All => "all",
-                Joins::Hold => "hold",
-            };
-            cmd.arg(("joins", joins))
-                .arg(flag("keeps", plan.keeps_reservations));
-            cmd.arg(plan.stuck_at.map(|position| ("stuck_at", position)));
-        }
+        let action = waiter.options.queues;
+        cmd.arg(flag("shares_turn", action == QueueAction::SharesTurn))
+            .arg(flag("waits", action == QueueAction::Stays));
     }
 
     /// Applies the reply to the entry and returns the attempt's outcome, or `None` if the script
@@ -155,10 +138,9 @@ impl QueueOp<'_> {
             (_, [Value::Int(0), Value::Int(fence), fields @ ..]) => {
                 Some(self.granted(*fence, Fields(fields)))
             }
-            (_, [Value::Int(index @ 1..), Value::Int(left), fields @ ..]) => {
-                let key = usize::try_from(index - 1).unwrap_or(0);
-                let watch = self.refused(key, reply::time_left(*left), Fields(fields), changes);
-                return Ok(Some(AcquireReply::Held { key, watch }));
+            (_, [Value::Int(1), Value::Int(left), fields @ ..]) => {
+                let watch = self.refused(reply::time_left(*left), Fields(fields), changes);
+                return Ok(Some(AcquireReply::Held { key: 0, watch }));
             }
             _ => return Err(error::unexpected(value)),
         };
@@ -167,14 +149,13 @@ impl QueueOp<'_> {
     }
 
     fn granted(&self, fence: i64, fields: Fields<'_>) -> AcquireReply {
-        let others_wait = fields.is_set("others_wait");
         let crossed_since = self.entry().and_then(|entry| entry.crossed_busy_since());
         // After a claim, the record also carries `since` to the release.
-        if others_wait || self.releases.is_some() || self.since.or(crossed_since).is_some() {
+        let is_claim = self.since.or(crossed_since).is_some();
+        if fields.is_set("others_wait") || self.releases.is_some() || is_claim {
             let now = fields.number("now").unwrap_or(0);
             let since = crossed_since.or(fields.number("since"));
-            self.queue
-                .note_grant(&self.target.token, others_wait, since, now);
+            self.queue.note_grant(&self.target.token, since, now);
         }
         AcquireReply::Granted {
             fence: u64::try_from(fence).ok().filter(|fence| *fence > 0),
@@ -183,7 +164,6 @@ impl QueueOp<'_> {
 
     fn refused(
         &self,
-        key: usize,
         expires_in: Option<Duration>,
         fields: Fields<'_>,
         changes: Option<Changes>,
@@ -198,16 +178,13 @@ impl QueueOp<'_> {
             return Watch {
                 expires_in,
                 holder,
-                changed: changes.map(|changes| changes.key(key)),
+                changed: changes.map(|changes| changes.key(0)),
                 is_queued: false,
             };
         };
         let head_expires_in = fields.number("head_expires").map(Duration::from_millis);
         entry.note_position(QueuePosition {
             ahead,
-            queues: fields.number("queues").unwrap_or(1),
-            has_joined: fields.is_set("joined"),
-            has_reservations: fields.is_set("reserved"),
             holder_queues: fields.is_set("holder_queues"),
             retry_in: if ahead == 0 {
                 expires_in
@@ -219,7 +196,7 @@ impl QueueOp<'_> {
             entry.note_yield();
         }
         let is_queued = matches!(changes, Some(Changes::Tracked(_)));
-        let retry = changes.map(|changes| ready(Arc::clone(entry), changes, key));
+        let retry = changes.map(|changes| ready(Arc::clone(entry), changes));
         Watch {
             expires_in,
             holder,
@@ -258,14 +235,13 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Returns a future that completes when a caller that is queued for the key at `index` has to
-/// retry.
-fn ready(entry: Arc<QueueEntry>, changes: Changes, index: usize) -> BoxFuture<'static, ()> {
+/// Returns a future that completes when a queued caller has to retry.
+fn ready(entry: Arc<QueueEntry>, changes: Changes) -> BoxFuture<'static, ()> {
     let Changes::Tracked(watcher) = changes else {
-        return changes.key(index);
+        return changes.key(0);
     };
     Box::pin(async move {
-        if let Some(signal) = watcher.signal(index) {
+        if let Some(signal) = watcher.signal(0) {
             entry.ready(signal).await;
         }
     })

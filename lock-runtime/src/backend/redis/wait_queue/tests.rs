@@ -55,7 +55,6 @@ fn apply_after_message(
     let options = AcquireOptions::default();
     let waiter = Some(QueueRequest {
         entry: Some(Arc::clone(&entry)),
-        plan: None,
         inherits: Vec::new(),
         options,
     });
@@ -78,13 +77,9 @@ fn apply_after_message(
     entry
 }
 
-/// Returns the record of a lock that was handed off 50 ms before it may have to yield.
-fn handed_on(queue: &WaitQueue, others_wait: i64) -> Contention {
-    let fields = [
-        ("others_wait", others_wait),
-        ("since", 1_000),
-        ("now", 1_150),
-    ];
+/// Returns the record of a lock that was handed off at the server time `now`.
+fn handed_on(queue: &WaitQueue, now: i64) -> Contention {
+    let fields = [("others_wait", 1), ("since", 1_000), ("now", now)];
     apply(queue, Some(&target("before")), [0, 0], &fields);
     queue.take_contention("own").unwrap()
 }
@@ -134,32 +129,17 @@ async fn message_that_crosses_a_claim_does_not_restart_the_busy_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn local_handoff_ends_with_other_waiters_or_the_window() {
-    for (waiting, after, stays) in [(0, 49, true), (0, 50, false), (1, 0, false)] {
-        let lock = handed_on(&WaitQueue::new().unwrap(), waiting);
-        advance(MS * after).await;
-        assert_eq!(
-            lock.allows_local_handoff(),
-            stays,
-            "{waiting} wait, after {after} ms"
-        );
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn process_that_joins_during_a_handoff_is_not_skipped() {
-    for (seen, is_waited_for) in [("of another lock", false), ("own", true), ("next", true)] {
+async fn turn_lasts_20_ms_or_until_the_next_yield() {
+    for (now, lasts) in [(1_730, 20), (1_725, 5)] {
         let queue = WaitQueue::new().unwrap();
-        let lock = handed_on(&queue, 0);
-        queue.read_message(seen);
+        let lock = handed_on(&queue, now);
+        advance(MS * (lasts - 1)).await;
         queue.note_local_handoff(lock, "own", "next");
+        queue.read_message("next");
         let next = queue.take_contention("next").unwrap();
-        assert_eq!(
-            (next.by_others, next.allows_local_handoff()),
-            (is_waited_for, !is_waited_for),
-            "{seen}"
-        );
-        assert_eq!(next.since, Some(1_000));
+        assert!(next.allows_local_handoff() && next.since == Some(1_000));
+        advance(MS).await;
+        assert!(!next.allows_local_handoff(), "granted at {now}");
     }
 }
 
@@ -244,21 +224,6 @@ async fn next_caller_inherits_only_an_entry_that_may_be_queued() {
     );
     entry.close();
     assert!(queue.departed(&["own".into()]).is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn releases_are_remembered_briefly() {
-    let queue = WaitQueue::new().unwrap();
-    let of = |keys: [&str; 2]| LockTarget {
-        keys: keys.into_iter().map(Arc::from).collect(),
-        ..target("own")
-    };
-    queue.note_release(&of(["a", "b"]));
-    assert!(queue.has_just_held(&of(["a", "b"])) && !queue.has_just_held(&of(["a", "c"])));
-    advance(HOLD_BACK).await;
-    assert!(!queue.has_just_held(&of(["a", "b"])));
-    (0..100).for_each(|n| queue.note_release(&of(["c", &n.to_string()])));
-    assert!(!lock(&queue.released).contains_key("a"));
 }
 
 #[tokio::test]

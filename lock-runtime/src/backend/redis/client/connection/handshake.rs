@@ -418,7 +418,7 @@ impl Handshake {
         if let Some(subscriber) = self
             .options
             .subscriber()
-            .filter(|_| error::is_forbidden(&error))
+            .filter(|_| error.code().is_some() && error::classify(&error) == ErrorClass::Refused)
         {
             subscriber.on_unavailable(error::refused(&error));
         }
