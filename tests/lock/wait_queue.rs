@@ -5,6 +5,7 @@ mod expiry;
 mod faults;
 mod modes;
 mod releasing;
+mod script;
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
