@@ -33,6 +33,7 @@ mod cycles;
 mod dropped;
 mod handoff;
 mod hot;
+mod inventory;
 mod many;
 mod memory;
 mod modes;
@@ -132,6 +133,7 @@ const SECTIONS: [(&str, Section); 16] = [
     ("contended", contended::run),
     ("processes", processes::run),
     ("hot", hot::run),
+    ("inventory", inventory::run),
     ("modes", modes::run),
     ("writer", starvation::writer::run),
     ("remote", starvation::remote::run),

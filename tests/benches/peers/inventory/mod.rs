@@ -1,0 +1,155 @@
+//! Flash sales and shopping carts, beside a hand-written lock that sleeps and retries.
+
+use std::time::Duration;
+
+use tests::measure::{Sample, Table};
+use tests::proxy::{Flow, Proxy};
+use tests::server::RedisServer;
+use tokio::time::Instant;
+
+use self::locks::{Kind, PAUSE_MS, WAIT};
+use self::workloads::{Call, WORKLOADS, Workload};
+use crate::Bench;
+use crate::report::Report;
+use crate::runtimes::Flavour;
+
+mod locks;
+mod workloads;
+
+const FLAVOUR: Flavour = Flavour::TwoWorkers;
+const ROUNDS: usize = 2;
+const WINDOW: Duration = Duration::from_secs(5);
+const ROUND_TRIP: Duration = Duration::from_millis(2);
+
+/// The results of one lock in all rounds.
+#[derive(Default)]
+struct Totals {
+    /// The bodies that ended within the window.
+    completed: usize,
+    failed: usize,
+    /// The commands that Redis executed, including those inside scripts.
+    commands: u64,
+    /// The waits of single-key and multi-key calls in ms. A failed call counts as its whole wait.
+    waits: [Sample; 2],
+    /// The longest time for which a call waited while no body was running.
+    longest_idle: Duration,
+}
+
+impl Totals {
+    fn add(&mut self, mut calls: Vec<Call>, end: Instant) {
+        calls.sort_by_key(|call| call.body);
+        let mut busy_until = None;
+        for call in calls {
+            let waited = call.body.map_or(WAIT, |[started, _]| started - call.called);
+            self.waits[usize::from(call.has_several_keys)].push(waited.as_secs_f64() * 1e3);
+            let Some([started, ended]) = call.body else {
+                self.failed += 1;
+                continue;
+            };
+            self.completed += usize::from(ended <= end);
+            let idle_since = busy_until.unwrap_or(call.called).max(call.called);
+            self.longest_idle = self.longest_idle.max(started - idle_since);
+            busy_until = busy_until.max(Some(ended));
+        }
+    }
+
+    fn cells(&self, plain: &Self) -> [String; 7] {
+        let all: Sample = self
+            .waits
+            .iter()
+            .flat_map(Sample::numbers)
+            .copied()
+            .collect();
+        let p99 = |index: usize| {
+            let [p99, of_plain] = [self, plain].map(|totals| totals.waits[index].quantile(0.99));
+            if p99.is_nan() {
+                "–".to_owned()
+            } else {
+                format!("{p99:.0} ({:.2})", p99 / of_plain)
+            }
+        };
+        let share = self.completed as f64 / plain.completed as f64;
+        [
+            format!("{} ({share:.2})", self.completed),
+            self.failed.to_string(),
+            format!("{:.0}", all.quantile(0.9)),
+            p99(0),
+            p99(1),
+            self.longest_idle.as_millis().to_string(),
+            format!(
+                "{:.1}",
+                self.commands as f64 / (all.len() - self.failed) as f64
+            ),
+        ]
+    }
+}
+
+async fn commands_executed(server: &RedisServer) -> u64 {
+    let stats: String = server.call(&["INFO", "stats"]).await;
+    let count = stats
+        .lines()
+        .find_map(|line| line.strip_prefix("total_commands_processed:"));
+    count
+        .and_then(|count| count.parse().ok())
+        .expect("INFO counts commands")
+}
+
+/// Returns the results of the plain lock and of the library.
+async fn measure(bench: Bench, workload: Workload) -> [Totals; 2] {
+    let link = Proxy::start(bench.server.port());
+    link.requests(Flow::Delay(ROUND_TRIP / 2));
+    link.replies(Flow::Delay(ROUND_TRIP / 2));
+    let window = bench.window(WINDOW);
+    let mut results = [Totals::default(), Totals::default()];
+    for round in 0..bench.rounds(ROUNDS) {
+        for (kind, totals) in [Kind::Plain, Kind::Library].into_iter().zip(&mut results) {
+            let mut locks = Vec::new();
+            for _ in 0..workload.processes {
+                locks.push(kind.connect(&link.url()).await);
+            }
+            let before = commands_executed(&bench.server).await;
+            let end = Instant::now() + window;
+            totals.add(workload.run(&locks, window, round as u64).await, end);
+            totals.commands += commands_executed(&bench.server).await - before;
+        }
+    }
+    results
+}
+
+pub(crate) fn run(bench: &Bench, report: &mut Report) {
+    println!("## Flash sales and carts\n");
+    println!(
+        "Four processes, unless stated otherwise, with `wait = {WAIT:?}` and a round trip of {ROUND_TRIP:?}. A process here has \
+         its own connection and manager; all of them run in one program, on {}. The plain lock retries after {} to {} ms. \
+         Numbers in brackets are ratios to the plain lock. Commands include those inside scripts.\n",
+        FLAVOUR.name(),
+        PAUSE_MS.0,
+        PAUSE_MS.1
+    );
+    let mut table = Table::new([
+        "workload, body",
+        "lock",
+        "completed",
+        "failed",
+        "p90 wait, ms",
+        "single-key p99, ms",
+        "multi-key p99, ms",
+        "longest idle gap, ms",
+        "commands per acquisition",
+    ]);
+    for workload in WORKLOADS {
+        let [plain, library] = FLAVOUR.run(measure(bench.clone(), workload));
+        for (kind, totals) in [(Kind::Plain, &plain), (Kind::Library, &library)] {
+            let names = [workload.name, kind.name()].map(String::from);
+            table.row(names.into_iter().chain(totals.cells(&plain)));
+        }
+        report.check(
+            workload.name,
+            FLAVOUR,
+            &format!("at most the plain lock's {} failed calls", plain.failed),
+            &library.failed.to_string(),
+            library.failed <= plain.failed,
+        );
+    }
+    println!("{}", table.markdown());
+}

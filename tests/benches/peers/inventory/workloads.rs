@@ -1,0 +1,140 @@
+//! The inventory workloads, and a driver that runs one with either lock.
+
+use std::time::Duration;
+
+use tests::random::Random;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::locks::Lock;
+
+#[derive(Clone, Copy)]
+pub(super) struct Workload {
+    pub(super) name: &'static str,
+    pub(super) processes: usize,
+    arrivals: Arrivals,
+    body_ms: u64,
+    /// Draws the keys of a call by the process with this index.
+    keys: fn(&mut Random, usize) -> Vec<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Arrivals {
+    /// Each process has this many tasks, which call again as soon as a call has ended.
+    Loops(usize),
+    /// Calls arrive at random times, whether or not earlier ones have ended.
+    PerSecond(u32),
+}
+
+pub(super) const WORKLOADS: [Workload; 7] = [
+    Workload {
+        name: "one key, 8 tasks each, 1 ms",
+        processes: 4,
+        arrivals: Arrivals::Loops(8),
+        body_ms: 1,
+        keys: |_, _| vec![0],
+    },
+    Workload {
+        name: "one key, 80 buyers/s, 5 ms",
+        processes: 4,
+        arrivals: Arrivals::PerSecond(80),
+        body_ms: 5,
+        keys: |_, _| vec![0],
+    },
+    Workload {
+        name: "40 carts/s, 1 to 3 of 8 keys, 50 ms",
+        processes: 4,
+        arrivals: Arrivals::PerSecond(40),
+        body_ms: 50,
+        keys: |random, _| {
+            let count = 1 + random.index(3);
+            some_of(random, count, 8)
+        },
+    },
+    Workload {
+        name: "transfers, 2 of 12 keys, 4 tasks each, 10 ms",
+        processes: 4,
+        arrivals: Arrivals::Loops(4),
+        body_ms: 10,
+        keys: |random, _| some_of(random, 2, 12),
+    },
+    Workload {
+        name: "a, b or both, each key half used, 25 ms",
+        processes: 4,
+        arrivals: Arrivals::PerSecond(30),
+        body_ms: 25,
+        keys: either_or_both,
+    },
+    Workload {
+        name: "a, b or both, 5 processes × 3 tasks, 5 ms",
+        processes: 5,
+        arrivals: Arrivals::Loops(3),
+        body_ms: 5,
+        keys: either_or_both,
+    },
+    Workload {
+        name: "one process for a, three for both, 2 tasks each, 5 ms",
+        processes: 4,
+        arrivals: Arrivals::Loops(2),
+        body_ms: 5,
+        keys: |_, process| if process == 0 { vec![0] } else { vec![0, 1] },
+    },
+];
+
+fn some_of(random: &mut Random, count: usize, all: u64) -> Vec<u64> {
+    let mut keys: Vec<_> = (0..all).collect();
+    random.shuffle(&mut keys);
+    keys.truncate(count);
+    keys
+}
+
+fn either_or_both(random: &mut Random, _: usize) -> Vec<u64> {
+    [&[0][..], &[1], &[0, 1]][random.index(3)].to_vec()
+}
+
+pub(super) struct Call {
+    pub(super) has_several_keys: bool,
+    pub(super) called: Instant,
+    /// The start and the end of the body, or `None` if the call failed.
+    pub(super) body: Option<[Instant; 2]>,
+}
+
+impl Workload {
+    /// Starts calls for the duration `window`, and returns them when all have ended. The seed
+    /// decides their keys and arrival times.
+    pub(super) async fn run(self, locks: &[Lock], window: Duration, seed: u64) -> Vec<Call> {
+        let began = Instant::now();
+        let mut tasks = JoinSet::new();
+        // A task makes its first call at `start`, and repeats it until `end`.
+        let mut spawn = |process: usize, start, end| {
+            let mut lock = locks[process].clone();
+            let mut random = Random::new(seed, tasks.len() as u64 + 1);
+            tasks.spawn(async move {
+                sleep_until(start).await;
+                let mut calls = Vec::new();
+                while calls.is_empty() || Instant::now() < end {
+                    let keys = (self.keys)(&mut random, process);
+                    calls.push(Call {
+                        has_several_keys: keys.len() > 1,
+                        called: Instant::now(),
+                        body: lock.hold(&keys, Duration::from_millis(self.body_ms)).await,
+                    });
+                }
+                calls
+            });
+        };
+        match self.arrivals {
+            Arrivals::Loops(each) => {
+                (0..each * locks.len()).for_each(|n| spawn(n % locks.len(), began, began + window));
+            }
+            Arrivals::PerSecond(rate) => {
+                let mut random = Random::new(seed, 0);
+                for _ in 0..(window * rate).as_secs() {
+                    let start = began + window.mul_f64(random.below(1_000_000) as f64 / 1e6);
+                    spawn(random.index(locks.len()), start, start);
+                }
+            }
+        }
+        tasks.join_all().await.into_iter().flatten().collect()
+    }
+}
