@@ -24,8 +24,8 @@ RETENTION = 2
 RENEWED_TTL = 2
 # Under contention, every caller must acquire the lock this many times while all the others keep competing.
 ROUNDS = 20
-# The modes in which a waiter of an earlier version joins the queue in Redis. Later versions do so in every mode.
-QUEUED_MODES = {"c24fc7d": [], "408c863": ["plain"]}
+# The modes in which a waiter joins the queue in Redis. The versions that are not listed do so in every mode.
+QUEUED_MODES = {"c24fc7d": [], "408c863": ["plain"], "current": ["plain", "fenced", "renew", "shared", "permits"]}
 
 
 def wait_until(description, condition):
@@ -248,7 +248,7 @@ class RollingDeployment:
                 waiters = [self.queue_up(worker, *request) for worker, request in zip(workers, requests, strict=True)]
                 call.finish()
                 served = serve(waiters)
-                # A later multi-key waiter of 823177b reserves its free key, which makes the earlier waiter's turn fail.
+                # Multi-key waiters have no order.
                 if mode != "several" and mode in QUEUED_MODES.get(self.OLD, [mode]):
                     self.assertEqual(served, [0, 1, 2, 3], f"{mode} waiters behind a holder of {holder.version}")
 
@@ -382,6 +382,10 @@ class Beside823177b(RollingDeployment, unittest.TestCase):
 
     def test_contention_on_overlapping_key_sets(self) -> None:
         self.contend([("several", "a,b"), ("several", "b,c"), ("several", "c,a")])
+
+
+class BesideE605f69(Beside823177b):
+    OLD = "e605f69"
 
 
 class Beside408c863(RollingDeployment, unittest.TestCase):
