@@ -96,7 +96,7 @@ impl Cleanup<'_> {
                     }
                     needs_undo = true;
                     // An undo that is still in flight may have been executed before the request.
-                    in_doubt.forget_late_release();
+                    in_doubt.late_release.forget();
                     if settled == Settled::ConnectionEnded {
                         has_closed = true;
                         until = until.max(Instant::now() + self.target.ttl);

@@ -4,19 +4,21 @@
 //! later. So each request is recorded before it can reach a server, and removed when its reply
 //! arrives. [`cleanup`](super::cleanup) undoes the rest.
 //!
-//! Releases have a [separate record](InDoubt::releases), because they need no cleanup. It keeps a
-//! reply that is late, so that the next attempt waits for that reply instead of sending the release
-//! again.
+//! Two other facts travel with the record: its [`Delay`] and its [`LateRelease`].
+
+mod delay;
+mod late_release;
 
 use std::any::Any;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::{BoxFuture, LockTarget};
-use crate::types::clock::Moment;
 use crate::types::error::StoreError;
-use crate::types::util::lock;
+use crate::types::util::{OneOrMany, lock};
+use delay::Delay;
+pub(crate) use late_release::HandoffInFlight;
+use late_release::LateRelease;
 
 /// A request whose reply has not arrived.
 pub(crate) trait SentRequest: Send + Sync {
@@ -64,108 +66,34 @@ pub(crate) fn request_id<T: ?Sized>(request: &Arc<T>) -> usize {
     Arc::as_ptr(request).cast::<()>().addr()
 }
 
-/// A backend's handle to a reply that can still arrive.
-pub(crate) struct LateReply(Box<dyn Any + Send>);
-
-impl LateReply {
-    pub(crate) fn new(handle: impl Any + Send) -> Self {
-        Self(Box::new(handle))
-    }
-}
-
 /// The requests of one token whose replies have not arrived. There is at most one unless a request
 /// was retried.
 #[derive(Default)]
-pub(crate) struct InDoubt(Mutex<State>);
+pub(crate) struct InDoubt {
+    state: Mutex<State>,
+    pub(crate) delay: Delay,
+    pub(crate) late_release: LateRelease,
+}
 
 #[derive(Default)]
 struct State {
-    /// Separate from `earlier`, so that the common case does not allocate.
-    latest: Option<Arc<dyn SentRequest>>,
-    earlier: Vec<Arc<dyn SentRequest>>,
+    /// Oldest first.
+    requests: OneOrMany<Arc<dyn SentRequest>>,
     backend: Option<Arc<dyn TokenState>>,
     is_closed: bool,
-    /// A request has had to wait in the process.
-    was_delayed: bool,
-    /// When the latest request that had to wait in the process was admitted.
-    admitted: Option<Moment>,
-    /// The record of the token's releases, while one of them has a late reply.
-    late_release: Option<Box<InDoubt>>,
-    /// This is such a record, or that of a hand-off in flight.
-    is_for_releases: bool,
-    late_reply: Option<LateReply>,
-}
-
-/// The record of one token's releases. It returns to the token's record if it has a late reply when
-/// it is dropped.
-pub(crate) struct Releases<'a> {
-    token: &'a InDoubt,
-    record: InDoubt,
-}
-
-impl Deref for Releases<'_> {
-    type Target = InDoubt;
-
-    fn deref(&self) -> &InDoubt {
-        &self.record
-    }
-}
-
-impl Drop for Releases<'_> {
-    fn drop(&mut self) {
-        if self.record.has_late_reply() {
-            self.token.set_late_release(Box::new(self.record.take()));
-        }
-    }
-}
-
-/// A hand-off in flight. Its requests belong to the next caller's token, but a late reply is also
-/// that of the holder's release.
-pub(crate) struct HandoffInFlight<'a> {
-    holder: &'a InDoubt,
-    next: &'a InDoubt,
-}
-
-impl<'a> HandoffInFlight<'a> {
-    pub(crate) fn new(holder: &'a InDoubt, next: &'a InDoubt) -> Self {
-        lock(&next.0).is_for_releases = true;
-        Self { holder, next }
-    }
-}
-
-impl Drop for HandoffInFlight<'_> {
-    fn drop(&mut self) {
-        let mut next = lock(&self.next.0);
-        next.is_for_releases = false;
-        let Some(late_reply) = next.late_reply.take() else {
-            return;
-        };
-        let releases = State {
-            latest: next.latest.clone(),
-            earlier: next.earlier.clone(),
-            is_for_releases: true,
-            late_reply: Some(late_reply),
-            ..State::default()
-        };
-        drop(next);
-        self.holder
-            .set_late_release(Box::new(InDoubt(Mutex::new(releases))));
-    }
 }
 
 impl InDoubt {
     /// Records a request that may reach the server from now on. After an error, the request must
     /// not be sent.
     pub(crate) fn sent(&self, request: Arc<dyn SentRequest>) -> Result<(), StoreError> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         if state.is_closed {
             return Err(StoreError::unasked(
                 "the acquisition was released or cancelled",
             ));
         }
-        if let Some(earlier) = state.latest.replace(request) {
-            state.earlier.push(earlier);
-        }
+        state.requests.push(request);
         Ok(())
     }
 
@@ -173,105 +101,29 @@ impl InDoubt {
     /// there is none.
     pub(crate) fn answered(&self, request: usize) -> bool {
         let is = |other: &Arc<dyn SentRequest>| request_id(other) == request;
-        let mut state = lock(&self.0);
-        if state.latest.as_ref().is_some_and(is) {
-            state.latest = None;
-        } else if let Some(index) = state.earlier.iter().rposition(is) {
-            state.earlier.remove(index);
-        } else {
-            return false;
-        }
-        true
-    }
-
-    pub(crate) fn note_delayed(&self) {
-        lock(&self.0).was_delayed = true;
-    }
-
-    /// Returns `true` if a request has had to wait in the process, so that the caller is part of a
-    /// backlog.
-    pub(crate) fn was_delayed(&self) -> bool {
-        lock(&self.0).was_delayed
-    }
-
-    /// Records that a request has waited in the process until now. That time is not part of a
-    /// lease.
-    pub(crate) fn note_admitted(&self) {
-        self.set_admitted(Moment::now());
-    }
-
-    /// Records that no reply from now on belongs to a request that was sent before `admitted`.
-    pub(crate) fn set_admitted(&self, admitted: Moment) {
-        lock(&self.0).admitted = Some(admitted);
-    }
-
-    pub(crate) fn admitted(&self) -> Option<Moment> {
-        lock(&self.0).admitted
-    }
-
-    /// Creates an empty record for releases.
-    pub(crate) fn for_releases() -> Self {
-        Self(Mutex::new(State {
-            is_for_releases: true,
-            ..State::default()
-        }))
-    }
-
-    /// Returns the record for the token's next release.
-    pub(crate) fn releases(&self) -> Releases<'_> {
-        let late = lock(&self.0).late_release.take();
-        Releases {
-            token: self,
-            record: late.map_or_else(Self::for_releases, |record| *record),
-        }
-    }
-
-    /// Returns `true` if the reply to an earlier release of the token can still arrive.
-    pub(crate) fn has_late_release(&self) -> bool {
-        lock(&self.0).late_release.is_some()
-    }
-
-    pub(crate) fn set_late_release(&self, releases: Box<Self>) {
-        lock(&self.0).late_release = Some(releases);
-    }
-
-    /// Stops waiting for an earlier release, so that the next one is sent anew.
-    pub(crate) fn forget_late_release(&self) {
-        let _late = lock(&self.0).late_release.take();
-    }
-
-    /// Keeps the reply to a request whose caller has stopped waiting, if this is a record for
-    /// releases.
-    pub(crate) fn keep_late_reply(&self, reply: LateReply) {
-        let mut state = lock(&self.0);
-        if state.is_for_releases {
-            state.late_reply = Some(reply);
-        }
-    }
-
-    pub(crate) fn has_late_reply(&self) -> bool {
-        lock(&self.0).late_reply.is_some()
-    }
-
-    pub(crate) fn take_late_reply<T: Any>(&self) -> Option<T> {
-        let LateReply(handle) = lock(&self.0).late_reply.take()?;
-        handle.downcast().ok().map(|handle| *handle)
+        let requests = &mut lock(&self.state).requests;
+        let index = requests.iter().rposition(is);
+        index.map(|index| requests.remove(index)).is_some()
     }
 
     /// Rejects all further requests, so that a task that is still running cannot send one that the
     /// cleanup does not know.
     pub(crate) fn close(&self) {
-        lock(&self.0).is_closed = true;
+        lock(&self.state).is_closed = true;
     }
 
     /// Moves the contents to a new record.
     pub(crate) fn take(&self) -> Self {
-        Self(Mutex::new(std::mem::take(&mut lock(&self.0))))
+        Self {
+            state: Mutex::new(std::mem::take(&mut lock(&self.state))),
+            delay: self.delay.take(),
+            late_release: self.late_release.take(),
+        }
     }
 
     /// Returns the backend's state of the token, if it has one of this type.
     pub(crate) fn token_state<T: TokenState>(&self) -> Option<Arc<T>> {
-        let state: Arc<dyn Any + Send + Sync> = lock(&self.0).backend.clone()?;
+        let state: Arc<dyn Any + Send + Sync> = lock(&self.state).backend.clone()?;
         state.downcast().ok()
     }
 
@@ -280,38 +132,30 @@ impl InDoubt {
     pub(crate) fn token_state_or<T: TokenState>(&self, new: impl FnOnce() -> T) -> Arc<T> {
         self.token_state().unwrap_or_else(|| {
             let state = Arc::new(new());
-            lock(&self.0).backend = Some(Arc::<T>::clone(&state));
+            lock(&self.state).backend = Some(Arc::<T>::clone(&state));
             state
         })
     }
 
     /// Returns `true` if a request has no reply yet and may have been executed.
     pub(crate) fn has_requests(&self) -> bool {
-        let state = lock(&self.0);
-        state.latest.is_some() || !state.earlier.is_empty()
+        !lock(&self.state).requests.is_empty()
     }
 
     /// Returns `true` if nothing is in doubt.
     pub(crate) fn is_empty(&self) -> bool {
-        let state = lock(&self.0);
-        state.latest.is_none()
-            && state.earlier.is_empty()
-            && state.backend.as_ref().is_none_or(|token| token.is_over())
+        let state = lock(&self.state);
+        state.requests.is_empty() && state.backend.as_ref().is_none_or(|token| token.is_over())
     }
 
     /// Returns the requests, oldest first.
     pub(crate) fn requests(&self) -> Vec<Arc<dyn SentRequest>> {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         let open = state.backend.clone().filter(|token| !token.is_over());
         open.and_then(TokenState::into_request)
             .into_iter()
-            .chain(state.earlier.iter().chain(&state.latest).cloned())
+            .chain(state.requests.iter().cloned())
             .collect()
-    }
-
-    /// Returns the number of [`requests`](Self::requests).
-    pub(crate) fn count(&self) -> usize {
-        self.requests().len()
     }
 }
 

@@ -24,9 +24,7 @@ pub(crate) use crate::types::request::LockTarget;
 use crate::types::topology::Topology;
 pub(crate) use cleanup::{Cleanup, repeat_pauses};
 pub(crate) use config_warning::{ConfigWarning, ConfigWarningKind};
-pub(crate) use in_doubt::{
-    HandoffInFlight, InDoubt, LateReply, SentRequest, Settled, TokenState, request_id,
-};
+pub(crate) use in_doubt::{HandoffInFlight, InDoubt, SentRequest, Settled, TokenState, request_id};
 use key_state::{InspectResult, Matches};
 
 mod cleanup;
@@ -214,7 +212,7 @@ pub(crate) enum BackgroundOutcome {
     /// The reply to the first attempt showed that a key did not hold the token.
     Lost,
     /// The reply is overdue, but can still arrive. Pass this record to
-    /// [`InDoubt::set_late_release`].
+    /// [`InDoubt::late_release`].
     Late(Box<InDoubt>),
     /// The reply was lost. The release may have been executed.
     Unanswered,
@@ -297,7 +295,7 @@ pub(crate) trait Backend: Any + Send + Sync {
 
     /// Deletes each key that holds the target's token, or retains it for `retention` from now. If
     /// the result does not need a reply from every server, records the outstanding releases in
-    /// `late`, the token's record. If that [has a late release](InDoubt::has_late_release), waits
+    /// `late`, the token's record. If that [has a late release](InDoubt::late_release), waits
     /// for its reply instead of sending another one.
     fn release<'a>(
         &'a self,

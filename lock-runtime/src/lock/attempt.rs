@@ -82,7 +82,8 @@ impl Attempt {
             // Time spent waiting for a connection that was behind is not part of the lease.
             let sent = self
                 .in_doubt
-                .admitted()
+                .delay
+                .ended_at()
                 .map_or(sent, |admitted| sent.max(admitted));
             return Ok(self.record(sent, reply?));
         }

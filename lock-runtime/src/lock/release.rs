@@ -112,7 +112,7 @@ impl Release {
         self.start();
         let lease = &self.lease;
         let retention = self.lease.retained_for();
-        if !self.in_doubt.has_late_release() {
+        if !self.in_doubt.late_release.is_pending() {
             self.unconfirmed += 1;
         }
         let (released, handoff) = if let Some((waiter, attempt)) = self.next_waiter(retention) {
@@ -210,7 +210,7 @@ impl Release {
         // it.
         let _permit = self.guard.take();
         let pending = Pending::release(&lease.manager.queue, &lease.target.keys);
-        if self.in_doubt.has_late_release() {
+        if self.in_doubt.late_release.is_pending() {
             return lease.manager.spawn(self.retry(pending));
         }
         let mut release = BackgroundRelease(Some((pending, self)));
@@ -233,7 +233,7 @@ impl Release {
                         observe::release_rejected(&lease, &error);
                         is_logged = true;
                     }
-                    if !self.in_doubt.has_late_release() {
+                    if !self.in_doubt.late_release.is_pending() {
                         sleep(backoff.pause()).await;
                     }
                 }
@@ -263,7 +263,7 @@ impl BackgroundRelease {
             // The retry finds out who holds the key.
             BackgroundOutcome::Lost => release.found_lost = true,
             BackgroundOutcome::Late(late) => {
-                release.in_doubt.set_late_release(late);
+                release.in_doubt.late_release.set(late);
                 release.unconfirmed += 1;
             }
             BackgroundOutcome::Unanswered => release.unconfirmed += 1,

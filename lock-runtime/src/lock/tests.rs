@@ -254,7 +254,7 @@ impl Backend for Scripted {
         late: &'a InDoubt,
     ) -> StoreFuture<'a, Released> {
         // The scripted reply stands for the late one, if there is one.
-        late.forget_late_release();
+        late.late_release.forget();
         let found = |reply| {
             if reply == Reply::Gone {
                 Released::Expired

@@ -19,7 +19,7 @@ fn a_request_is_in_doubt_until_its_own_reply() {
             in_doubt.sent(Arc::clone(request)).unwrap();
         }
         for (answered, left) in order.into_iter().zip([2, 1]) {
-            assert_eq!(in_doubt.count(), left);
+            assert_eq!(in_doubt.requests().len(), left);
             assert!(in_doubt.has_requests() && !in_doubt.is_empty());
             in_doubt.answered(request_id(&sent[answered]));
         }
@@ -31,9 +31,9 @@ fn a_request_is_in_doubt_until_its_own_reply() {
 fn a_queue_position_is_in_doubt_until_it_is_closed() {
     let in_doubt = InDoubt::default();
     QueueEntry::for_token(&in_doubt, &target()).note_request(true);
-    assert_eq!(in_doubt.count(), 1);
+    assert_eq!(in_doubt.requests().len(), 1);
     QueueEntry::of(&in_doubt).unwrap().close();
-    assert_eq!(in_doubt.count(), 0);
+    assert_eq!(in_doubt.requests().len(), 0);
 }
 
 #[test]
@@ -46,25 +46,25 @@ fn a_closed_record_keeps_its_requests_and_rejects_new_ones() {
             .sent(Arc::new(Executed))
             .is_err_and(|error| error.is_unasked())
     );
-    assert_eq!(in_doubt.count(), 1);
+    assert_eq!(in_doubt.requests().len(), 1);
 }
 
 #[test]
 fn only_a_release_keeps_its_late_reply_for_the_next_attempt() {
     let token = InDoubt::default();
-    token.keep_late_reply(LateReply::new("acquisition"));
-    assert!(!token.has_late_reply());
+    token.late_release.keep_reply("acquisition");
+    assert!(!token.late_release.has_reply());
     drop(token.releases());
-    assert!(!token.has_late_release());
+    assert!(!token.late_release.is_pending());
 
-    token.releases().keep_late_reply(LateReply::new("release"));
-    assert!(token.has_late_release());
-    assert_eq!(token.releases().take_late_reply(), Some("release"));
-    assert!(!token.has_late_release());
+    token.releases().late_release.keep_reply("release");
+    assert!(token.late_release.is_pending());
+    assert_eq!(token.releases().late_release.take_reply(), Some("release"));
+    assert!(!token.late_release.is_pending());
 
-    token.releases().keep_late_reply(LateReply::new("release"));
-    token.forget_late_release();
-    assert!(!token.releases().has_late_reply());
+    token.releases().late_release.keep_reply("release");
+    token.late_release.forget();
+    assert!(!token.releases().late_release.has_reply());
 }
 
 #[test]
@@ -75,15 +75,19 @@ fn the_late_reply_to_a_handoff_passes_to_the_release_of_the_holder() {
     for _ in 0..2 {
         next.sent(Arc::new(Executed)).unwrap();
     }
-    next.keep_late_reply(LateReply::new("handoff"));
+    next.late_release.keep_reply("handoff");
     drop(handoff);
-    assert_eq!(next.count(), 2, "the next caller still needs a cleanup");
-    assert!(!next.has_late_reply());
+    assert_eq!(
+        next.requests().len(),
+        2,
+        "the next caller still needs a cleanup"
+    );
+    assert!(!next.late_release.has_reply());
 
     let releases = holder.releases();
-    assert_eq!(releases.count(), 2);
-    assert_eq!(releases.take_late_reply(), Some("handoff"));
-    releases.keep_late_reply(LateReply::new("late again"));
+    assert_eq!(releases.requests().len(), 2);
+    assert_eq!(releases.late_release.take_reply(), Some("handoff"));
+    releases.late_release.keep_reply("late again");
     drop(releases);
-    assert!(holder.has_late_release());
+    assert!(holder.late_release.is_pending());
 }

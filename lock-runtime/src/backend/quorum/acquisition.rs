@@ -87,8 +87,8 @@ impl QuorumState {
         let acquisition =
             next.token_state_or(|| Self::new(&self.members, Arc::clone(&self.contention), false));
         for (before, now) in self.servers.iter().zip(&acquisition.servers) {
-            if before.in_doubt.was_delayed() {
-                now.in_doubt.note_delayed();
+            if before.in_doubt.delay.has_begun() {
+                now.in_doubt.delay.begin();
             }
         }
         next
@@ -107,8 +107,9 @@ impl QuorumState {
             .servers
             .iter()
             .filter(|state| state.is_granted.load(Ordering::Acquire));
-        let admitted: Option<Vec<Moment>> =
-            granted.map(|state| state.in_doubt.admitted()).collect();
+        let admitted: Option<Vec<Moment>> = granted
+            .map(|state| state.in_doubt.delay.ended_at())
+            .collect();
         admitted?
             .into_iter()
             .min_by_key(|admitted| admitted.instant())

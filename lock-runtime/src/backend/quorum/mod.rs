@@ -230,7 +230,7 @@ impl Backend for Quorum {
             if let AcquireReply::Granted { .. } = reply {
                 acquisition.register(target, &self.leases);
                 if let Some(admitted) = acquisition.admitted() {
-                    in_doubt.set_admitted(admitted);
+                    in_doubt.delay.end(admitted);
                 }
             }
             Ok(reply)

@@ -169,7 +169,7 @@ impl RedisBackend {
         may_be_queued: bool,
         releases: &InDoubt,
     ) -> Result<Reply, Failure> {
-        if releases.has_late_reply() {
+        if releases.late_release.has_reply() {
             // Boxed, so that it does not enlarge the future of every release.
             let reply = self
                 .execute(LockCommand::release(target, retention), releases)
@@ -208,7 +208,7 @@ impl RedisBackend {
             // released it.
             Err(Failure::Reply(error)) if is_wrong_type(&error) => {
                 // The count includes this attempt, because a script may fail halfway.
-                Ok(self.qualify(Released::HeldByOther(None), in_doubt.count() > 1))
+                Ok(self.qualify(Released::HeldByOther(None), in_doubt.requests().len() > 1))
             }
             Err(failure) => Err(failure),
         }

@@ -87,7 +87,7 @@ impl RedisBackend {
         };
         (
             reply::parse_held(reply.map(|reply| reply.value)),
-            in_doubt.count() > usize::from(is_replied),
+            in_doubt.requests().len() > usize::from(is_replied),
         )
     }
 }

@@ -22,7 +22,8 @@ use super::client::script::By;
 use super::command::LockCommand;
 use super::replay::{PendingRelease, ReleaseLog};
 use super::reply;
-use crate::backend::{BoxFuture, InDoubt, LateReply, LockTarget, SentRequest, Settled, request_id};
+use crate::backend::{BoxFuture, InDoubt, LockTarget, SentRequest, Settled, request_id};
+use crate::types::clock::Moment;
 use crate::types::error::StoreError;
 
 impl RequestLog for InDoubt {
@@ -49,23 +50,23 @@ impl RequestLog for InDoubt {
     }
 
     fn suspend(&self, attempt: Suspended) {
-        self.keep_late_reply(LateReply::new(attempt));
+        self.late_release.keep_reply(attempt);
     }
 
     fn resume(&self) -> Option<Suspended> {
-        self.take_late_reply()
+        self.late_release.take_reply()
     }
 
     fn begin_delay(&self) {
-        self.note_delayed();
+        self.delay.begin();
     }
 
     fn end_delay(&self) {
-        self.note_admitted();
+        self.delay.end(Moment::now());
     }
 
     fn has_been_delayed(&self) -> bool {
-        self.was_delayed()
+        self.delay.has_begun()
     }
 }
 
@@ -151,7 +152,7 @@ mod tests {
         let [_, id, _] = [&first, &second, &first]
             .map(|connection| log.begin(InFlight::Owned(connection)).unwrap());
         log.resolve_all(&first);
-        assert_eq!(log.count(), 1);
+        assert_eq!(log.requests().len(), 1);
         assert!(log.has_unresolved());
         log.resolve(id);
         assert!(!log.has_unresolved());
@@ -174,8 +175,8 @@ mod tests {
         let log = InDoubt::default();
         assert!(!log.has_been_delayed());
         log.begin_delay();
-        assert!(log.has_been_delayed() && log.admitted().is_none());
+        assert!(log.has_been_delayed() && log.delay.ended_at().is_none());
         log.end_delay();
-        assert!(log.has_been_delayed() && log.admitted().is_some());
+        assert!(log.has_been_delayed() && log.delay.ended_at().is_some());
     }
 }
