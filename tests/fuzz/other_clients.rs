@@ -217,7 +217,12 @@ pub fn messages(data: &[u8]) {
     run(async |server| {
         let (locks, rival) = (server.manager().await, server.manager().await);
         server.write(b"sholder", None);
-        let waiter = tokio::spawn(call.request(&locks).wait(LONG).acquire());
+        // A multi-key call has no queue entry, so only the rival below locks several keys.
+        let mode = match call.mode {
+            Mode::SeveralKeys => Mode::Exclusive,
+            mode => mode,
+        };
+        let waiter = tokio::spawn(Call { mode, ..call }.request(&locks).wait(LONG).acquire());
         let entry = loop {
             let first: Option<String> = server.other.lindex(QUEUE, 0).unwrap();
             match first {
