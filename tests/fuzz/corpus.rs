@@ -69,6 +69,11 @@ fn replies_corpus_passes() {
 }
 
 #[test]
+fn decoder_corpus_passes() {
+    replay("decoder", fuzz::decoder);
+}
+
+#[test]
 fn stored_corpus_passes() {
     replay("stored", fuzz::stored);
 }

@@ -48,6 +48,7 @@ sources! {
     unresolved = "../../lock-macros/src/unresolved.rs";
     lookalike = "../../lock-macros/src/lookalike.rs";
     call_site = "../../lock-runtime/src/types/call_site.rs";
+    resp_decoder = "../../lock-runtime/src/backend/redis/client/connection/decoder.rs";
     excerpt = "../../lock-runtime/src/types/excerpt.rs";
     store_error = "../../lock-runtime/src/types/error/store.rs";
     rendering = "../../lock-runtime/src/types/key.rs";
@@ -61,6 +62,7 @@ mod config {
 }
 
 mod calls;
+mod framing;
 mod other_clients;
 mod replies;
 mod url;
@@ -77,6 +79,7 @@ use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::quote;
 use syn::{Expr, ExprLit, Lit, LitStr};
 
+pub use framing::decoder;
 pub use other_clients::{messages, stored};
 pub use replies::replies;
 pub use url::url;

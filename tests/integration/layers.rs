@@ -104,3 +104,32 @@ fn redis_client_imports_nothing_from_the_lock_protocol() {
         "the client imports from its parent"
     );
 }
+
+#[test]
+fn redis_client_imports_in_one_direction() {
+    /// From the lowest layer to the highest.
+    const LAYERS: [&str; 4] = ["config", "connection", "router", "execute"];
+    let client =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../lock-runtime/src/backend/redis/client");
+    let imports = |code: &str, module: &str| {
+        let paths = [format!("{module}::"), format!("::{module};")];
+        paths.iter().any(|path| code.contains(path))
+    };
+    for entry in fs::read_dir(&client).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        // The other modules are shared by all layers. These two describe a request on a connection.
+        let shared_level = usize::from(["command", "request_log"].contains(&name));
+        let level = LAYERS.iter().position(|layer| *layer == name);
+        let code = code(&path);
+        if let Some(below) = level.and_then(|level| level.checked_sub(1)) {
+            assert!(
+                imports(&code, LAYERS[below]),
+                "no imports were found in {name}"
+            );
+        }
+        for above in &LAYERS[level.unwrap_or(shared_level) + 1..] {
+            assert!(!imports(&code, above), "{name} imports {above}");
+        }
+    }
+}

@@ -19,4 +19,3 @@ mod reporting;
 mod scripts;
 mod shutdown;
 mod transactions;
-mod write_order;

@@ -404,7 +404,9 @@ async fn password_never_appears_in_output() {
         "ERR no command 'HELLO', with args beginning with: '3' 'AUTH' 'svc' '{}' ",
         &long[..128]
     );
-    proxy.every("HELLO", Fault::error(&reply));
+    for command in ["HELLO", "AUTH"] {
+        proxy.every(command, Fault::error(&reply));
+    }
     let url = format!("redis://svc:{long}@127.0.0.1:{}", proxy.port());
     let error = patient().connect(&url).await.unwrap_err();
     assert!(

@@ -654,3 +654,20 @@ async fn lock_listing_is_marked_incomplete_if_a_node_is_down() {
     let found = locks.list("*").await.unwrap();
     assert_eq!((found.locks.len(), found.are_all), (0, false));
 }
+
+/// After a failover, the seed's name may lead to a healthy node (guarantee 9).
+#[tokio::test]
+async fn seed_that_keeps_loading_is_connected_again_for_the_slot_map() {
+    let cluster = ClusterSet::start_small().await;
+    let seed = tests::proxy::Proxy::start(cluster.nodes()[0].port());
+    let loading = Fault::error("LOADING Redis is loading the dataset in memory");
+    seed.every_where(|command| command.words() == ["CLUSTER", "SLOTS"], loading);
+    let url = format!("redis+cluster://127.0.0.1:{}", seed.port());
+    let locks = tests::managers::patient().connect_lazy(&url).unwrap();
+    assert!(!try_lock_and_release(&locks, "a").await);
+    let connections = seed.accepted();
+    eventually("the seed is connected again", PATIENCE, async || {
+        !try_lock_and_release(&locks, "a").await && seed.accepted() > connections
+    })
+    .await;
+}

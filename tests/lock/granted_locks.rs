@@ -197,15 +197,29 @@ async fn lock_is_renewed_and_released_after_a_fork() {
     // Fork from a new thread, which is outside this test's tokio runtime, so that the child process
     // can start its own runtime.
     let status = std::thread::spawn(move || {
+        let runtime = || {
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            builder.enable_all().build().unwrap()
+        };
+        let plain_call = async || {
+            let guard = locks.lock("plain", TTL).acquire().await.unwrap();
+            guard.release().await;
+        };
+        // The child inherits whatever this thread remembers of its process.
+        runtime().block_on(plain_call());
+        while !is_background_thread_idle() {
+            std::thread::yield_now();
+        }
         if let fork::Fork::Parent(child) = fork::fork().unwrap() {
             return fork::waitpid(child).unwrap();
         }
         let run = std::panic::AssertUnwindSafe(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap();
-            runtime.block_on(assert_background_work_succeeds(&locks));
+            runtime().block_on(async {
+                plain_call().await;
+                let threads = std::fs::read_dir("/proc/self/task").unwrap().count();
+                assert_eq!(threads, 2, "the first call starts the background thread");
+                assert_background_work_succeeds(&locks).await;
+            });
         });
         std::process::exit(i32::from(std::panic::catch_unwind(run).is_err()))
     });

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{Credentials, LockErrorKind, ReleaseOutcome, StoreErrorKind, Tls};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
+use tests::poll::poll_once;
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
 use tests::sentinels::{ScriptedSentinel, SentinelSet, url_of_scripted};
@@ -20,6 +21,17 @@ use tests::{PATIENCE, eventually, free_port};
 
 const TTL: Duration = Duration::from_secs(30);
 const NAMES: [&str; 2] = ["127.0.0.1", "localhost"];
+
+/// The wordings of rustls and of OpenSSL.
+const UNKNOWN_CA: &[&str] = &["UnknownIssuer", "local issuer", "self-signed"];
+const WRONG_NAME: &[&str] = &["not valid for", "mismatch"];
+
+#[track_caller]
+fn assert_mentions(error: &impl ToString, wordings: &[&str]) {
+    let text = error.to_string().to_lowercase();
+    let is_mentioned = |words: &&str| text.contains(&words.to_lowercase());
+    assert!(wordings.iter().any(is_mentioned), "{text}");
+}
 
 /// A TLS server, with its certificate files and port.
 struct TlsServer {
@@ -88,6 +100,47 @@ async fn server_may_offer_only_one_tls_version() {
         let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
+}
+
+#[tokio::test]
+async fn every_certificate_of_a_ca_bundle_is_trusted() {
+    let authority = Authority::new();
+    let secure = TlsServer::start(&authority, &NAMES, false).await;
+    let bundle = format!("{}# A comment\n{}", Authority::new().pem(), authority.pem());
+    let builder = patient().tls(certificates(&authority).ca_pem(bundle));
+    builder.connect(&secure.url()).await.unwrap();
+}
+
+#[tokio::test]
+async fn key_of_another_certificate_fails_each_connection() {
+    let authority = Authority::new();
+    let secure = TlsServer::start(&authority, &NAMES, false).await;
+    let [client, other] = [(); 2].map(|()| authority.certificate(&["client"]));
+    let tls = certificates(&authority).client_pem(client.pem, other.key);
+    let locks = patient().tls(tls).connect_lazy(&secure.url()).unwrap();
+    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let kind = error.store_error().unwrap().kind();
+    assert_eq!(kind, StoreErrorKind::Connection, "{error}");
+}
+
+/// The requests fill the buffers of the socket and of the TLS library while the server is stopped.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_that_exceeds_the_socket_buffer_is_written_completely() {
+    let authority = Authority::new();
+    let secure = TlsServer::start(&authority, &NAMES, false).await;
+    let builder = patient().response_timeout(PATIENCE * 6);
+    let builder = builder.tls(certificates(&authority));
+    let locks = builder.connect(&secure.url()).await.unwrap();
+    secure.server.pause();
+    let padding = "x".repeat(1_000);
+    let acquire = |n| locks.lock(format!("{n}:{padding}"), TTL * 10).acquire();
+    let mut calls: Vec<_> = (0..6_000).map(|n| Box::pin(acquire(n))).collect();
+    for call in &mut calls {
+        assert!(poll_once(call.as_mut()).is_pending());
+    }
+    secure.server.resume();
+    let _guards = try_join_all(calls).await.unwrap();
+    assert_eq!(secure.server.call::<u64>(&["DBSIZE"]).await, 6_000);
 }
 
 /// Verification can be disabled because some hosting providers use certificates from an authority
@@ -172,12 +225,9 @@ async fn assert_distinct_errors(topology: &str, path: &str) {
         ),
     ])
     .await;
-    for (message, word) in
-        messages
-            .iter()
-            .zip(["certificate", "certificate", "expired", "not valid for"])
-    {
-        assert!(message.to_lowercase().contains(word), "{message}");
+    let expected = [&["certificate"][..], UNKNOWN_CA, &["expired"], WRONG_NAME];
+    for (message, wordings) in messages.iter().zip(expected) {
+        assert_mentions(message, wordings);
     }
     let url = format!("redis{topology}://127.0.0.1:1{path}");
     let plain = patient()
@@ -224,7 +274,7 @@ async fn certificates_require_a_tls_url() {
 async fn error_names_the_invalid_pem_input_without_showing_its_contents() {
     let authority = Authority::new();
     let client = authority.certificate(&["client"]);
-    let broken = "-----BEGIN EC PRIVATE KEY-----\nsecret!\n-----END EC PRIVATE KEY-----\n";
+    let broken = "-----BEGIN PRIVATE KEY-----\nsecret!\n-----END PRIVATE KEY-----\n";
     for (tls, part) in [
         (Tls::new().ca_pem(client.key.as_str()), "the CA certificate"),
         (
@@ -438,6 +488,27 @@ mod credentials {
         assert_eq!(
             proxy.wait_for("AUTH").await.words(),
             ["AUTH", "app", "secret"]
+        );
+    }
+
+    /// A server without ACL users, such as a proxy, accepts `AUTH` only with one argument.
+    #[tokio::test]
+    async fn user_name_is_omitted_if_the_server_has_no_users() {
+        let server = RedisServer::start().await;
+        server.config_set("requirepass", "secret").await;
+        let proxy = Proxy::start(server.port());
+        proxy.every("HELLO", Fault::error("ERR unknown command 'HELLO'"));
+        proxy.every_where(
+            |command| command.is("AUTH") && command.args.len() == 3,
+            Fault::error("ERR wrong number of arguments for 'auth' command"),
+        );
+        let url = format!("redis://app:secret@127.0.0.1:{}", proxy.port());
+        let locks = patient().connect(&url).await.unwrap();
+        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
+        assert_eq!(
+            proxy.wait_for("CLIENT").await.words(),
+            ["CLIENT", "SETINFO", "LIB-NAME", "lock-runtime"]
         );
     }
 

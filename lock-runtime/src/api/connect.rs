@@ -67,13 +67,8 @@ pub(crate) fn prepare(
                 },
             ));
         }
-        Address::Single(server) => standalone(server, settings, hooks)?,
+        Address::Single(server) => standalone(server, settings, hooks),
         Address::Cluster(seeds) => {
-            let seeds: Result<Vec<_>, _> = seeds
-                .into_iter()
-                .map(|seed| settings.transport.prepare(seed))
-                .collect();
-            let seeds = seeds?;
             let Some(first) = seeds.first() else {
                 return Err(StoreError::no_servers());
             };
@@ -90,11 +85,6 @@ pub(crate) fn prepare(
             name,
             data,
         }) => {
-            let sentinels: Result<Vec<_>, _> = sentinels
-                .into_iter()
-                .map(|sentinel| settings.transport.prepare(sentinel))
-                .collect();
-            let sentinels = sentinels?;
             let Some(first) = sentinels.first() else {
                 return Err(StoreError::no_servers());
             };
@@ -105,7 +95,7 @@ pub(crate) fn prepare(
                 ..settings.clone()
             };
             let of_sentinels = ConnectConfig::new(first.clone(), of_sentinels);
-            let config = connect_config(settings.transport.prepare(data)?, settings, &hooks);
+            let config = connect_config(data, settings, &hooks);
             let addresses = sentinels
                 .iter()
                 .map(|sentinel| sentinel.addr().clone())
@@ -145,9 +135,12 @@ fn quorum(
     }
     let member = |server: ConnectionInfo| {
         let address = server.addr().to_string();
-        standalone(server, settings, Arc::default()).map(|backend| (address, Arc::new(backend)))
+        (
+            address,
+            Arc::new(standalone(server, settings, Arc::default())),
+        )
     };
-    servers.into_iter().map(member).collect()
+    Ok(servers.into_iter().map(member).collect())
 }
 
 impl Servers {
@@ -262,8 +255,7 @@ fn connect_config(
     settings: &ConnectSettings,
     hooks: &Arc<LockHooks>,
 ) -> Arc<ConnectConfig> {
-    let protocol = server.redis_settings().protocol();
-    let config = ConnectConfig::new(server, settings.clone()).with_protocol(protocol);
+    let config = ConnectConfig::new(server, settings.clone());
     Arc::new(config.with_hooks(Arc::<LockHooks>::clone(hooks)))
 }
 
@@ -271,13 +263,12 @@ fn standalone(
     server: ConnectionInfo,
     settings: &ConnectSettings,
     hooks: Arc<LockHooks>,
-) -> Result<RedisBackend, StoreError> {
-    let server = settings.transport.prepare(server)?;
+) -> RedisBackend {
     let endpoint = Endpoint::At(server.addr().clone());
     let node = Node::new(
         &endpoint,
         &connect_config(server, settings, &hooks),
         Expected::Standalone,
     );
-    Ok(RedisBackend::new(node, hooks, settings.response_timeout))
+    RedisBackend::new(node, hooks, settings.response_timeout)
 }

@@ -182,6 +182,18 @@ impl ManagerInner {
     /// Starts the background thread unless it is running. `lock` is named in the event if that
     /// fails.
     fn start_worker(self: &Arc<Self>, lock: Option<&LockSpec>) -> Result<(), StoreError> {
+        if self.worker.is_running_for_this_runtime() {
+            return Ok(());
+        }
+        self.start_worker_in_this_process(lock)
+    }
+
+    /// Also detects a fork after which the child still uses its parent's runtime. That costs a
+    /// system call, so it is done only before the thread is given work.
+    fn start_worker_in_this_process(
+        self: &Arc<Self>,
+        lock: Option<&LockSpec>,
+    ) -> Result<(), StoreError> {
         match self.worker.start(|| self.renewal_schedule.clear()) {
             Ok(false) => {}
             Ok(true) => {
@@ -209,7 +221,7 @@ impl ManagerInner {
     /// in-memory manager needs it only for injected faults, and drops the task if it cannot be
     /// started.
     pub(crate) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
-        if self.start_worker(None).is_ok() {
+        if self.start_worker_in_this_process(None).is_ok() {
             self.worker.spawn(Box::pin(task));
         }
     }

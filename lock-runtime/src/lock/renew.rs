@@ -50,6 +50,10 @@ impl Renewal {
             return None;
         }
         let id = (!by_backend).then(|| {
+            if lease.manager.worker.is_inherited() {
+                // Without the thread the lease expires, which is reported like any other loss.
+                lease.manager.start_worker_in_this_process(Some(lease)).ok();
+            }
             renewal_schedule.insert(&lease.state, policy, backend.server_of(&lease.target))
         });
         let renewal = Self {

@@ -5,11 +5,12 @@
 //!
 //! A forked child process has none of its parent's threads, so it starts a new one.
 
+use std::cell::Cell;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{io, mem, process};
 
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Id, Runtime};
 use tokio::sync::oneshot;
 
 use crate::backend::BoxFuture;
@@ -57,6 +58,24 @@ impl Worker {
 
     pub(super) fn is_running(&self) -> bool {
         self.process.load(Ordering::Acquire) == process::id()
+    }
+
+    /// Returns `true` if the thread was started in a parent process.
+    pub(super) fn is_inherited(&self) -> bool {
+        ![0, process::id()].contains(&self.process.load(Ordering::Acquire))
+    }
+
+    /// Like [`is_running`](Self::is_running), but reads the process id only when this thread uses
+    /// another runtime. A forked child needs a new runtime, as it needs a new connection.
+    pub(super) fn is_running_for_this_runtime(&self) -> bool {
+        thread_local!(static LATEST: Cell<Option<(Id, u32)>> = const { Cell::new(None) });
+        let Ok(runtime) = Handle::try_current().map(|runtime| runtime.id()) else {
+            return false;
+        };
+        let known = LATEST.get().filter(|(latest, _)| *latest == runtime);
+        let (_, process) = known.unwrap_or_else(|| (runtime, process::id()));
+        LATEST.set(Some((runtime, process)));
+        self.process.load(Ordering::Acquire) == process
     }
 
     /// Spawns a task, or drops it if the thread is not running.

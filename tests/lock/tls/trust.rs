@@ -54,8 +54,6 @@ async fn assert_all_connected(locks: &LockManager) {
     .await;
 }
 
-/// With `tests/run.sh`, the `redis` crate is built with both rustls and native-tls and loads no
-/// root certificates, so this library must load the system's roots.
 #[tokio::test]
 async fn system_roots_are_trusted_with_every_tls_feature() {
     if !is_alone() {
@@ -95,19 +93,46 @@ async fn system_roots_are_trusted_with_every_tls_feature() {
         .connect(&trusted.url())
         .await
         .unwrap_err();
-    assert!(
-        error.to_string().contains("UnknownIssuer"),
-        "a private CA replaces the system's roots: {error}"
-    );
+    // A private CA replaces the system's roots.
+    assert_mentions(&error, UNKNOWN_CA);
     let untrusted = TlsServer::start(&other, &NAMES, false).await;
     let error = patient().connect(&untrusted.url()).await.unwrap_err();
-    assert!(error.to_string().contains("UnknownIssuer"), "{error}");
+    assert_mentions(&error, UNKNOWN_CA);
 
     let files = TlsFiles::new(&authority.certificate(&["localhost"]), &authority);
     let (_set, builder, url) = start_sentinels(&files).await;
     let locks = builder.tls(tls).connect(&url).await.unwrap();
     lock_and_release(&locks, "a").await;
     assert_all_connected(&locks).await;
+}
+
+/// No test has a certificate from a public CA. But a client checks the signature only if it knows
+/// the issuer.
+#[tokio::test]
+async fn rustls_uses_bundled_roots_only_on_a_system_without_any() {
+    if !is_alone() {
+        let directory = temp_dir();
+        let roots = directory.path().join("roots.pem");
+        let test = concat!(
+            module_path!(),
+            "::rustls_uses_bundled_roots_only_on_a_system_without_any"
+        );
+        let variables = [
+            ("SSL_CERT_FILE", roots.to_str().unwrap()),
+            ("SSL_CERT_DIR", directory.path().to_str().unwrap()),
+        ];
+        let child = Process::of_this_test(test, &variables);
+        child.wait_for_line("test result: ok. 1 passed").await;
+        return;
+    }
+    let server = TlsServer::start(&Authority::named_like_a_public_root(), &NAMES, false).await;
+    let error = patient().connect(&server.url()).await.unwrap_err();
+    // The second wording is that of OpenSSL, which has no bundled roots.
+    assert_mentions(&error, &["BadSignature", "local issuer"]);
+    let roots = std::env::var("SSL_CERT_FILE").unwrap();
+    std::fs::write(roots, Authority::new().pem()).unwrap();
+    let error = patient().connect(&server.url()).await.unwrap_err();
+    assert_mentions(&error, UNKNOWN_CA);
 }
 
 #[tokio::test]
@@ -165,13 +190,13 @@ async fn announced_cluster_nodes_may_use_a_certificate_for_the_url_host() {
     let another_name = TlsServer::start(&authority, &["redis.example"], false).await;
     let another_authority = TlsServer::start(&Authority::new(), &["localhost"], false).await;
     for (port, expected) in [
-        (another_name.port, "not valid for"),
-        (another_authority.port, "UnknownIssuer"),
+        (another_name.port, WRONG_NAME),
+        (another_authority.port, UNKNOWN_CA),
     ] {
         let builder = builder
             .clone()
             .address_map(move |_, _| ("127.0.0.1".to_owned(), port));
         let error = builder.connect(&url).await.unwrap_err();
-        assert!(error.to_string().contains(expected), "{error}");
+        assert_mentions(&error, expected);
     }
 }

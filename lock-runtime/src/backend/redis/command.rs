@@ -10,9 +10,10 @@ use super::client::command::{Command, WriteTest};
 use super::client::connection::Connection;
 use super::client::connection::health::Priority;
 use super::client::connection::replicas::Lane;
+use super::client::encoded::Encoded;
 use super::client::error;
-use super::client::router::slots::same_slot;
 use super::client::script::{By, Script};
+use super::client::slots::same_slot;
 use super::scripts::{Family, HANDOFF, HOLDER, INSPECT, RELEASE};
 use super::wait_queue::QueueOp;
 use super::{native, reply};
@@ -163,17 +164,16 @@ impl<'a> LockCommand<'a> {
     }
 
     pub(crate) fn command(&self, by: By) -> Cmd {
+        self.encoded(by).into_cmd()
+    }
+
+    pub(crate) fn encoded(&self, by: By) -> Encoded<'a> {
         let target = self.target;
         let family = Family::for_target(target);
         let (script, numbers) = match self.operation {
             Operation::Set => {
-                let mut set = sized("SET", 6, target.keys[0].len() + target.token.len());
-                set.arg(&*target.keys[0])
-                    .arg(&*target.token)
-                    .arg("NX")
-                    .arg("PX")
-                    .arg(millis_ceil(target.ttl));
-                return set;
+                let words = ["SET", &target.keys[0], &target.token, "NX", "PX"];
+                return Encoded::Short(words, Some(millis_ceil(target.ttl)));
             }
             Operation::Acquire(_) => {
                 let limit = match target.mode {
@@ -190,14 +190,17 @@ impl<'a> LockCommand<'a> {
             Operation::Release(retained) => {
                 let retention = retained.left();
                 if target.is_plain() && retention.is_zero() {
-                    (&RELEASE, [None; 3])
-                } else {
-                    (&family.release, [Some(millis_ceil(retention)), None, None])
+                    let (verb, script) = RELEASE.named(by);
+                    return Encoded::Short(
+                        [verb, script, "1", &target.keys[0], &target.token],
+                        None,
+                    );
                 }
+                (&family.release, [Some(millis_ceil(retention)), None, None])
             }
-            Operation::QueueOp(op) => return op.command(by, false, None),
+            Operation::QueueOp(op) => return op.command(by, false, None).into(),
             Operation::Handoff(next, supports_queue) => {
-                return hand_off(target, next, supports_queue, by);
+                return hand_off(target, next, supports_queue, by).into();
             }
             Operation::Extend(ttl) => (&family.extend, [Some(millis_ceil(ttl)), None, None]),
             Operation::Renew => (&family.extend, [Some(millis_ceil(target.ttl)), None, None]),
@@ -212,7 +215,7 @@ impl<'a> LockCommand<'a> {
             ),
         };
         let Operation::Acquire(abandoned) = self.operation else {
-            return self.invoke(script, by, numbers, None);
+            return self.invoke(script, by, numbers, None).into();
         };
         let mut acquire = self.invoke(
             script,
@@ -223,7 +226,7 @@ impl<'a> LockCommand<'a> {
         for token in abandoned {
             acquire.arg(&**token);
         }
-        acquire
+        acquire.into()
     }
 
     /// Encodes a script call. `KEYS` are the target's keys and the fencing counter, if any. `ARGV`
@@ -260,12 +263,12 @@ impl<'a> LockCommand<'a> {
 }
 
 impl Command for LockCommand<'_> {
-    fn encode(&self, connection: &Connection, by: By, is_repeat: bool) -> Cmd {
+    fn encode(&self, connection: &Connection, by: By, is_repeat: bool) -> Encoded<'_> {
         match self.operation {
-            Operation::QueueOp(op) => op.command(by, is_repeat, connection.as_owned()),
+            Operation::QueueOp(op) => op.command(by, is_repeat, connection.as_owned()).into(),
             // A second `SET NX` would fail on its own token.
-            Operation::Set if is_repeat => Self::acquire(self.target, &[]).command(by),
-            _ => self.command(by),
+            Operation::Set if is_repeat => Self::acquire(self.target, &[]).encoded(by),
+            _ => self.encoded(by),
         }
     }
 
@@ -362,7 +365,7 @@ fn hand_off(target: &LockTarget, next: &LockTarget, supports_queue: bool, by: By
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::redis::client::router::slots::hash_slot;
+    use crate::backend::redis::client::slots::hash_slot;
     use crate::backend::redis::tests::target;
     use crate::types::key::shares_slot;
 

@@ -42,7 +42,7 @@ pub(crate) use client::router::Router;
 pub(crate) use client::router::cluster::Cluster;
 pub(crate) use client::router::node::{Endpoint, Node};
 pub(crate) use client::router::sentinel::Sentinels;
-use client::router::slots::{Slot, hash_slot};
+use client::slots::{Slot, hash_slot};
 use client::timeout::Deadline;
 use command::LockCommand;
 pub(crate) use hooks::LockHooks;
@@ -415,15 +415,15 @@ impl Backend for RedisBackend {
         let by = connection.preferred_script_form();
         let native = release.encode_native(owned.server.native.candidate());
         let command = match (self.queued_release(target, retention, false), native) {
-            (Some(op), _) => LockCommand::queue_op(&op).encode(connection, by, false),
-            (None, Some(native)) => native,
-            (None, None) if target.is_plain() && retention.is_zero() => release.command(by),
+            (Some(op), _) => op.command(by, false, Some(owned)).into(),
+            (None, Some(native)) => native.into(),
+            (None, None) if target.is_plain() && retention.is_zero() => release.encoded(by),
             // Only the plain script is preloaded, and the process may exit before it can react to
             // `NOSCRIPT`.
-            (None, None) => release.command(owned.server.scripts.preferred_for_uncached()),
+            (None, None) => release.encoded(owned.server.scripts.preferred_for_uncached()),
         };
         let sink = self.releases.begin(connection, on_done);
-        owned.pipeliner.send_in_background(command, sink);
+        owned.pipeliner.send_in_background(&command, sink);
     }
 
     fn serve(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::RedisBackend;
 use super::client::error::{self, Failure};
 use super::client::hooks::ServerObserver;
-use super::client::router::slots::Slot;
+use super::client::slots::Slot;
 use super::command::LockCommand;
 use crate::backend::{BackgroundOutcome, InDoubt, LockTarget, OnBackgroundRelease};
 use crate::types::util::{Backoff, lock};

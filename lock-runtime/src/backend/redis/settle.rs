@@ -13,12 +13,11 @@ use tokio::time::sleep;
 use super::client::connection::exchange::Suspended;
 use super::client::connection::external::ExternalRequest;
 use super::client::connection::handshake::Expected;
-use super::client::connection::pipeline::Framing;
 use super::client::connection::{Connection, ConnectionKind};
 use super::client::error::Failure;
 use super::client::request_log::{InFlight, RequestLog};
-use super::client::router::slots::{Slot, hash_slot};
 use super::client::script::By;
+use super::client::slots::{Slot, hash_slot};
 use super::command::LockCommand;
 use super::replay::{PendingRelease, ReleaseLog};
 use super::reply;
@@ -94,7 +93,7 @@ impl SentRequest for ConnectionKind {
             });
             // Sent as text, because `NOSCRIPT` would need a second request.
             let release = LockCommand::release(target, retention).command(By::Text);
-            let reply = owned.pipeliner.enqueue(release, Framing::default()).await;
+            let reply = owned.pipeliner.enqueue(release).await;
             if matches!(reply, Err(Failure::Closed(_))) {
                 return Settled::ConnectionEnded;
             }

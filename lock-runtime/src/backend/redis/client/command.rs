@@ -5,6 +5,7 @@ use redis::{Cmd, RedisError, Value};
 use super::connection::Connection;
 use super::connection::health::Priority;
 use super::connection::replicas::Lane;
+use super::encoded::Encoded;
 use super::script::By;
 
 /// Returns `true` if a reply reports a write that replicas have to acknowledge.
@@ -14,7 +15,7 @@ pub(crate) type WriteTest = fn(&Value) -> bool;
 pub(crate) trait Command: Sync {
     /// Encodes the command for the connection that sends it. If `is_repeat` is set, an earlier
     /// attempt may have been executed, so the result must be idempotent.
-    fn encode(&self, connection: &Connection, by: By, is_repeat: bool) -> Cmd;
+    fn encode(&self, connection: &Connection, by: By, is_repeat: bool) -> Encoded<'_>;
 
     /// Encodes a native command that can replace the script. Servers do not announce these
     /// reliably, so the client tries the candidates in order, starting at 0.
@@ -60,7 +61,7 @@ pub(crate) trait Command: Sync {
 
 /// A read-only command without keys.
 impl Command for Cmd {
-    fn encode(&self, _: &Connection, _: By, _: bool) -> Cmd {
-        self.clone()
+    fn encode(&self, _: &Connection, _: By, _: bool) -> Encoded<'_> {
+        self.clone().into()
     }
 }

@@ -1,6 +1,8 @@
 //! The only table of error replies: what each one says about the server, and whether the command
 //! may have had an effect.
 
+use std::io;
+
 use redis::{ErrorKind, RedisError, ServerErrorKind, Value};
 
 use crate::types::error::{StoreError, StoreErrorKind};
@@ -66,10 +68,9 @@ pub(crate) fn classify(error: &RedisError) -> ErrorClass {
             | ServerErrorKind::Ask => ErrorClass::WrongServer,
             ServerErrorKind::BusyLoading | ServerErrorKind::TryAgain => ErrorClass::NotNow,
             // Redis before version 7 wraps errors that occur inside a script.
-            ServerErrorKind::ResponseError if mentions(error, "-READONLY ") => {
-                ErrorClass::WrongServer
-            }
-            ServerErrorKind::ResponseError if mentions(error, "-MASTERDOWN ") => {
+            ServerErrorKind::ResponseError
+                if mentions(error, "-READONLY ") || mentions(error, "-MASTERDOWN ") =>
+            {
                 ErrorClass::WrongServer
             }
             // What a script gets instead of `CLUSTERDOWN` with `cluster-allow-reads-when-down yes`.
@@ -194,6 +195,11 @@ pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
     mentions(error, "cluster support disabled")
 }
 
+/// Returns `true` if the server rejects `AUTH` with a user name.
+pub(crate) fn lacks_users(error: &RedisError) -> bool {
+    mentions(error, "wrong number of arguments for 'auth' command")
+}
+
 pub(crate) fn is_loading(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::BusyLoading)
 }
@@ -215,7 +221,7 @@ pub(crate) fn is_wait_of_replica(error: &RedisError) -> bool {
     mentions(error, "WAIT cannot be used with replica instances")
 }
 
-fn mentions(error: &RedisError, text: &str) -> bool {
+pub(crate) fn mentions(error: &RedisError, text: &str) -> bool {
     error.detail().is_some_and(|detail| detail.contains(text))
 }
 
@@ -223,6 +229,11 @@ fn starts_with(error: &RedisError, text: &str) -> bool {
     error
         .detail()
         .is_some_and(|detail| detail.starts_with(text))
+}
+
+/// Returns the error of a command whose connection has ended.
+pub(crate) fn disconnected() -> RedisError {
+    io::Error::new(io::ErrorKind::BrokenPipe, "the connection was closed").into()
 }
 
 /// Converts an error reply or a connection failure.

@@ -48,6 +48,7 @@ use super::connection::pipeline::Framing;
 use super::connection::replicas::Lane;
 use super::connection::tracking::Changes;
 use super::connection::{Connection, Waited};
+use super::encoded::Encoded;
 use super::error::{self, Failure};
 use super::request_log::{RequestLog, Unlogged};
 use super::router::{Retry, Route, Router};
@@ -138,13 +139,13 @@ impl<'a> Execution<'a> {
     }
 
     /// Encodes the next attempt.
-    fn encode(&self, connection: &Connection) -> (Cmd, Form) {
+    fn encode(&self, connection: &Connection) -> (Encoded<'a>, Form) {
         if self.by.is_none()
             && let Some(owned) = connection.as_owned()
         {
             let candidate = owned.server.native.candidate();
             if let Some(native) = self.command.encode_native(candidate) {
-                return (native, Form::Native(candidate));
+                return (native.into(), Form::Native(candidate));
             }
         }
         let by = self
@@ -161,6 +162,7 @@ impl<'a> Execution<'a> {
         match self
             .command
             .encode(connection, by, self.is_repeat)
+            .into_cmd()
             .args_iter()
             .nth(1)
         {
@@ -250,9 +252,6 @@ impl Client {
     }
 
     /// Executes a read-only command without keys. The router must lead to a single server.
-    ///
-    /// The future's type is erased, because it is recursive: a request may start a topology
-    /// refresh.
     pub(crate) fn query<'a>(
         &'a self,
         command: &'a Cmd,
@@ -429,7 +428,7 @@ impl Client {
         call: &Execution<'_>,
         route: &mut Route,
         connection: &Connection,
-        command: Cmd,
+        command: Encoded<'_>,
         began: Instant,
     ) -> Result<Value, Failure> {
         let framing = Framing {
@@ -507,20 +506,12 @@ impl Client {
         owned: &Owned,
     ) -> Result<(), StoreError> {
         let server = &owned.server;
-        let due = Due {
-            at: call.deadline.at(),
-            priority: Priority::Normal,
-        };
+        let at = call.deadline.at();
         owned.load_script(server.preloaded_script.named(By::Text).1.into());
         for (by, script) in [(By::Text, &*NO_OP), (By::Hash, server.preloaded_script)] {
-            let reply = pin!(connection.send(
-                script_access::probe(script, by),
-                Framing::default(),
-                &Unlogged,
-                due
-            ));
+            let reply = pin!(connection.send_unlogged(script_access::probe(script, by), at));
             match connection
-                .wait(reply, Instant::now(), self.timeout_of(call), due.at)
+                .wait(reply, Instant::now(), self.timeout_of(call), at)
                 .await
             {
                 Waited::Done(Ok(_)) => server.scripts.note(by, None),

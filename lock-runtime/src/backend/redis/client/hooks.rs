@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::router::slots::Slot;
 use super::script::Script;
+use super::slots::Slot;
 use crate::types::error::StoreError;
 
 /// The hooks of one client.
@@ -32,7 +32,7 @@ pub(crate) trait ServerObserver: Any + Send + Sync {
 }
 
 /// Receives the messages that scripts publish.
-pub(crate) trait Subscriber {
+pub(crate) trait Subscriber: Sync {
     /// Returns the channels to which this runtime's connections subscribe.
     fn channels(&self, runtime: &Handle) -> Vec<String>;
 

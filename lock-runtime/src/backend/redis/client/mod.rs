@@ -9,13 +9,14 @@
 //! Client::execute → Router → Node → Connection → Pipeliner → reply
 //! ```
 //!
-//! [`execute`] retries, redirects and times out. [`router`] knows the topology and owns the
-//! connections to each server, [`config`] says how to open one, and [`error`] says what an error
-//! reply means.
+//! [`execute`] retries, redirects and times out. [`router`] knows the topology and keeps the
+//! connections to each server. A [`connection`] owns its socket, and [`config`] says how to open
+//! one. Each of these four imports only from those after it.
 
 pub(crate) mod command;
 pub(crate) mod config;
 pub(crate) mod connection;
+pub(crate) mod encoded;
 pub(crate) mod error;
 pub(crate) mod execute;
 pub(crate) mod hooks;
@@ -23,4 +24,5 @@ pub(crate) mod request_log;
 pub(crate) mod router;
 pub(crate) mod script;
 pub(crate) mod script_access;
+pub(crate) mod slots;
 pub(crate) mod timeout;

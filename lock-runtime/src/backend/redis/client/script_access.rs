@@ -7,7 +7,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use redis::{Cmd, RedisError, Value};
+use redis::{Cmd, RedisError, RedisResult, Value};
 use tokio::time::Instant;
 
 use super::error;
@@ -73,14 +73,12 @@ impl ScriptAccess {
 
     /// Records the replies to the commands of [`PROBES`]. `has_loaded` means that the server
     /// accepts `SCRIPT LOAD`.
-    pub(crate) fn note_probes(&self, replies: &[Value], has_loaded: bool) {
+    pub(crate) fn note_probes(&self, replies: &[RedisResult<Value>], has_loaded: bool) {
         for (by, reply) in PROBES.into_iter().zip(replies) {
-            let error = reply.clone().extract_error().err();
+            let is_loadable = |error| has_loaded && error::is_no_script(error);
             self.note(
                 by,
-                error
-                    .as_ref()
-                    .filter(|error| !(has_loaded && error::is_no_script(error))),
+                reply.as_ref().err().filter(|error| !is_loadable(*error)),
             );
         }
     }

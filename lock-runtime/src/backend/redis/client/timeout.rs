@@ -4,12 +4,13 @@
 //! read, and gets extra time.
 
 use std::pin::Pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
 use crate::types::error::{StoreError, StoreErrorKind};
-use crate::types::util::millis_ceil;
+use crate::types::util::{lock, millis_ceil};
 
 /// The time limit of a request.
 #[derive(Clone, Copy)]
@@ -31,11 +32,6 @@ impl Deadline {
             at,
             original: at,
         }
-    }
-
-    #[cfg(test)]
-    pub(crate) fn began(&self) -> Instant {
-        self.at.checked_sub(self.within).unwrap_or(self.at)
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -73,6 +69,29 @@ impl Deadline {
     }
 }
 
+/// The shortest lease that is being renewed on one server. It shortens the intervals between
+/// attempts to connect.
+#[derive(Default)]
+pub(crate) struct Urgency(Mutex<Option<Deadline>>);
+
+impl Urgency {
+    /// Records the deadline of a renewal, which is the end of its lease.
+    pub(crate) fn note_renewal(&self, deadline: Deadline) {
+        let mut shortest = lock(&self.0);
+        if shortest
+            .is_none_or(|other| deadline.within <= other.within || other.at <= Instant::now())
+        {
+            *shortest = Some(deadline);
+        }
+    }
+
+    /// Returns the time that the most urgent renewal had, unless that has passed.
+    pub(crate) fn shortest(&self) -> Option<Duration> {
+        let shortest = lock(&self.0).filter(|deadline| Instant::now() < deadline.at);
+        shortest.map(|deadline| deadline.within)
+    }
+}
+
 /// A timer that fires this late means that the runtime was blocked.
 const LATE: Duration = Duration::from_millis(20);
 /// The minimum extra time for a reply that may already have arrived.
@@ -104,6 +123,12 @@ mod tests {
     use super::*;
 
     const WITHIN: Duration = Duration::from_secs(20);
+
+    impl Deadline {
+        pub(crate) fn began(&self) -> Instant {
+            self.at.checked_sub(self.within).unwrap_or(self.at)
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn timeout_names_a_paused_clock() {

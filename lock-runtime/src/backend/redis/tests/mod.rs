@@ -320,7 +320,11 @@ pub(crate) fn options(
         credentials,
         ..ConnectSettings::default()
     };
-    ConnectConfig::new("redis://127.0.0.1".parse().unwrap(), settings)
+    ConnectConfig::new(local_info(), settings)
+}
+
+fn local_info() -> redis::ConnectionInfo {
+    client::config::address::single("redis://127.0.0.1", |_| {}).unwrap()
 }
 
 fn patient_dial() -> Arc<ConnectConfig> {
@@ -525,10 +529,7 @@ async fn disconnect_is_not_reported_as_lacking_wait() {
         replicas_within: PATIENCE,
         ..ConnectSettings::default()
     };
-    let options = Arc::new(ConnectConfig::new(
-        "redis://127.0.0.1".parse().unwrap(),
-        settings,
-    ));
+    let options = Arc::new(ConnectConfig::new(local_info(), settings));
     let router = Router::from(Node::new(
         &Endpoint::At(local(port)),
         &options,

@@ -39,7 +39,7 @@ use tokio::time::Instant;
 pub(crate) use self::op::QueueOp;
 use crate::backend::queue_entry::QueueEntry;
 use crate::backend::redis::client::hooks::Subscriber;
-use crate::backend::redis::client::router::slots::same_slot;
+use crate::backend::redis::client::slots::same_slot;
 use crate::backend::{InDoubt, LockTarget, TokenState as _};
 use crate::types::error::StoreError;
 use crate::types::holder::without_reservation;

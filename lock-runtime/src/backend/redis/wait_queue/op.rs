@@ -11,8 +11,8 @@ use crate::backend::queue_entry::{ENTRY_LIFE, QueueEntry, QueuePosition, reserva
 use crate::backend::redis::client::connection::owned::Owned;
 use crate::backend::redis::client::connection::tracking::Changes;
 use crate::backend::redis::client::error;
-use crate::backend::redis::client::router::slots::same_slot;
 use crate::backend::redis::client::script::By;
+use crate::backend::redis::client::slots::same_slot;
 use crate::backend::redis::command::{Retained, fence_key};
 use crate::backend::redis::reply;
 use crate::backend::redis::scripts::QUEUE;

@@ -9,8 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, process, thread};
 
-use redis::io::AsyncDNSResolver;
-use redis::{RedisError, RedisFuture};
 use tokio::sync::watch;
 
 use crate::types::util::lock;
@@ -23,11 +21,10 @@ const LIMIT: usize = 4;
 
 type LookupResult = io::Result<Vec<SocketAddr>>;
 type ResultReceiver = watch::Receiver<Option<Arc<LookupResult>>>;
-type Addresses<'a> = Box<dyn Iterator<Item = SocketAddr> + Send + 'a>;
 
-/// Clones share their pending lookups.
-#[derive(Clone, Default)]
-pub(crate) struct Resolver(Arc<Mutex<Vec<PendingLookup>>>);
+/// Shares pending lookups between its callers.
+#[derive(Default)]
+pub(crate) struct Resolver(Mutex<Vec<PendingLookup>>);
 
 struct PendingLookup {
     host: String,
@@ -38,25 +35,19 @@ struct PendingLookup {
     result: ResultReceiver,
 }
 
-impl AsyncDNSResolver for Resolver {
-    fn resolve<'a, 'b: 'a>(&'a self, host: &'b str, port: u16) -> RedisFuture<'a, Addresses<'a>> {
-        Box::pin(async move {
-            if let Ok(address) = host.parse::<IpAddr>() {
-                return Ok(
-                    Box::new(std::iter::once(SocketAddr::new(address, port))) as Addresses<'_>
-                );
-            }
-            let found = match self.lookup(host, port) {
-                Ok(receiver) => received(receiver).await,
-                // No thread could be started, but the blocking pool may have a free one.
-                Err(_) => in_pool(host.to_owned(), port).await,
-            };
-            Ok(Box::new(found.map_err(RedisError::from)?.into_iter()) as Addresses<'_>)
-        })
-    }
-}
-
 impl Resolver {
+    /// Returns at least one address.
+    pub(crate) async fn resolve(&self, host: &str, port: u16) -> LookupResult {
+        if let Ok(address) = host.parse::<IpAddr>() {
+            return Ok(vec![SocketAddr::new(address, port)]);
+        }
+        match self.lookup(host, port) {
+            Ok(receiver) => received(receiver).await,
+            // No thread could be started, but the blocking pool may have a free one.
+            Err(_) => in_pool(host.to_owned(), port).await,
+        }
+    }
+
     /// Joins the latest lookup of this name or starts one, so that an unresponsive name server does
     /// not cost a thread for every attempt to connect.
     fn lookup(&self, host: &str, port: u16) -> io::Result<ResultReceiver> {
@@ -143,8 +134,7 @@ mod tests {
             let Poll::Ready(found) = poll_fn(|cx| Poll::Ready(name.as_mut().poll(cx))).await else {
                 panic!("{host} was looked up")
             };
-            let found: Vec<_> = found.unwrap().collect();
-            assert_eq!(found, [whole.parse().unwrap()]);
+            assert_eq!(found.unwrap(), [whole.parse().unwrap()]);
         }
         assert!(resolver.0.lock().unwrap().is_empty());
     }
@@ -153,7 +143,7 @@ mod tests {
     async fn names_are_not_cached() {
         let resolver = Resolver::default();
         for _ in 0..2 {
-            let found: Vec<_> = resolver.resolve("localhost", 6379).await.unwrap().collect();
+            let found = resolver.resolve("localhost", 6379).await.unwrap();
             assert!(
                 found
                     .iter()
@@ -183,12 +173,7 @@ mod tests {
             "others do not wait for it, and do not end it"
         );
         let address: SocketAddr = "192.0.2.1:1".parse().unwrap();
-        let ask = async || {
-            resolver
-                .resolve("shop", 1)
-                .await
-                .map(Iterator::collect::<Vec<_>>)
-        };
+        let ask = || resolver.resolve("shop", 1);
         let answer = async { sender.send(Some(Arc::new(Ok(vec![address])))).unwrap() };
         let (one, other, ()) = tokio::join!(ask(), ask(), answer);
         assert_eq!(

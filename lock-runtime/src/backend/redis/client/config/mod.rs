@@ -18,21 +18,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
-use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
-    RedisError, RedisResult,
-};
+use redis::{ConnectionAddr, ConnectionInfo, ErrorKind, RedisError};
 
+use self::dns::Resolver;
 use self::tls::Transport;
 use super::config::address::NOT_TLS_HINT;
-use super::connection::replicas::SERVER_TICK;
 use super::error;
 use super::hooks::{Hooks, Subscriber};
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::options::bounded;
 use crate::types::util::{caught_or, lock};
 use futures_util::future::BoxFuture;
+
+/// How often a server checks the timeouts of blocked clients.
+pub(crate) const SERVER_TICK: Duration = Duration::from_millis(100);
 
 /// A user name and password for a Redis server, with an optional lifetime.
 ///
@@ -118,55 +117,34 @@ impl Default for ConnectSettings {
     }
 }
 
-/// Opens a socket and authenticates. The future's type is erased, because each copy of its code is
-/// large.
-pub(crate) fn dial(
-    client: Client,
-    config: AsyncConnectionConfig,
-) -> BoxFuture<'static, RedisResult<MultiplexedConnection>> {
-    Box::pin(async move {
-        client
-            .get_multiplexed_async_connection_with_config(&config)
-            .await
-    })
-}
-
 /// Everything needed to open a connection except the address.
 pub(crate) struct ConnectConfig {
-    /// The user, password, database and TLS settings. The address is replaced for each server.
+    /// The user, password, database and protocol, and whether announced servers use TLS.
     info: ConnectionInfo,
     settings: ConnectSettings,
+    pub(crate) resolver: Resolver,
     /// The latest password, kept so that it can be removed from error messages.
     password: Mutex<Option<String>>,
     hooks: Option<Arc<dyn Hooks>>,
     /// The latest connection leads to a proxy that disconnects on commands without keys.
     is_restricted: AtomicBool,
-    allows_resp3: bool,
 }
 
 impl ConnectConfig {
     pub(crate) fn new(info: ConnectionInfo, settings: ConnectSettings) -> Self {
         let password = info.redis_settings().password().map(str::to_owned);
-        // Nagle's algorithm would delay a request until the previous one is acknowledged.
-        let tcp = info.tcp_settings().clone().set_nodelay(true);
         Self {
-            info: info.set_tcp_settings(tcp),
+            info,
             settings,
+            resolver: Resolver::default(),
             password: Mutex::new(password),
             hooks: None,
             is_restricted: AtomicBool::new(false),
-            allows_resp3: true,
         }
     }
 
     pub(crate) fn with_hooks(mut self, hooks: Arc<dyn Hooks>) -> Self {
         self.hooks = Some(hooks);
-        self
-    }
-
-    /// Sets the newest protocol version to try. The default is RESP3.
-    pub(crate) fn with_protocol(mut self, protocol: ProtocolVersion) -> Self {
-        self.allows_resp3 = protocol.supports_resp3();
         self
     }
 
@@ -179,7 +157,7 @@ impl ConnectConfig {
     }
 
     pub(crate) fn allows_resp3(&self) -> bool {
-        self.allows_resp3
+        self.info.redis_settings().protocol().supports_resp3()
     }
 
     pub(crate) fn database(&self) -> i64 {
@@ -223,53 +201,8 @@ impl ConnectConfig {
         self.settings.response_timeout
     }
 
-    /// Returns an unconnected client for this address, and the lifetime of its credentials. `None`
-    /// selects RESP2.
-    pub(crate) async fn client(
-        &self,
-        address: &ConnectionAddr,
-        protocol: Option<ProtocolVersion>,
-    ) -> Result<(Client, Option<Duration>), StoreError> {
-        let protocol = protocol.unwrap_or(ProtocolVersion::RESP2);
-        // The handshake selects the database.
-        let mut settings = self
-            .info
-            .redis_settings()
-            .clone()
-            .set_protocol(protocol)
-            .set_db(0);
-        let credentials = self.credentials().await?;
-        let valid_for = credentials
-            .as_ref()
-            .and_then(|credentials| credentials.valid_for);
-        if let Some(Credentials { user, password, .. }) = credentials {
-            settings = settings.set_password(password);
-            if let Some(user) = user {
-                settings = settings.set_username(user);
-            }
-        }
-        let address = self.settings.transport.complete(address.clone());
-        let info = self
-            .info
-            .clone()
-            .set_addr(address)
-            .set_redis_settings(settings);
-        let client = Client::open(info).map_err(|error| {
-            StoreError::new(
-                StoreErrorKind::Configuration,
-                self.without_secrets(&error::reply_text(&error)),
-            )
-        })?;
-        Ok((client, valid_for))
-    }
-
-    /// Connects a client from [`client`](Self::client).
-    pub(crate) fn dial(
-        &self,
-        client: Client,
-        config: AsyncConnectionConfig,
-    ) -> BoxFuture<'_, RedisResult<MultiplexedConnection>> {
-        self.settings.transport.dial(client, config)
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.settings.transport
     }
 
     /// Returns advice for an error that missing or wrong credentials cause.
@@ -292,10 +225,16 @@ impl ConnectConfig {
         address::pasted::placeholder_hint(self.info.redis_settings().password()?)
     }
 
-    /// Calls the credentials provider, if there is one.
+    /// Calls the credentials provider, or returns the credentials in the URL if there is none.
     pub(crate) async fn credentials(&self) -> Result<Option<Credentials>, StoreError> {
+        let url = self.info.redis_settings();
+        let user = url.username().map(str::to_owned);
         let Some(provider) = &self.settings.credentials else {
-            return Ok(None);
+            let credentials = url.password().map(Credentials::password);
+            return Ok(credentials.map(|credentials| Credentials {
+                user,
+                ..credentials
+            }));
         };
         let panicked = || {
             Err(StoreError::new(
@@ -304,14 +243,12 @@ impl ConnectConfig {
             ))
         };
         let mut credentials = caught_or(async { provider().await }, panicked).await?;
-        credentials.user = credentials
-            .user
-            .or_else(|| self.info.redis_settings().username().map(str::to_owned));
+        credentials.user = credentials.user.or(user);
         *lock(&self.password) = Some(credentials.password.clone());
         Ok(Some(credentials))
     }
 
-    /// Returns the address of a server that another one has announced, with the same TLS settings.
+    /// Returns the address of a server that another one has announced. It uses TLS if the URL does.
     pub(crate) fn announced(&self, host: String, port: u16) -> ConnectionAddr {
         let map = self.settings.address_map.as_ref();
         // A panic in the application's function must not stop the task that follows failovers.
@@ -323,15 +260,11 @@ impl ConnectConfig {
             Some(Err(_)) => (host, 0),
         };
         match self.info.addr() {
-            ConnectionAddr::TcpTls {
-                insecure,
-                tls_params,
-                ..
-            } => ConnectionAddr::TcpTls {
+            ConnectionAddr::TcpTls { .. } => ConnectionAddr::TcpTls {
                 host,
                 port,
-                insecure: *insecure,
-                tls_params: tls_params.clone(),
+                insecure: false,
+                tls_params: None,
             },
             _ => ConnectionAddr::Tcp(host, port),
         }
@@ -339,6 +272,12 @@ impl ConnectConfig {
 
     /// Removes the password from `text`, because a server may quote it in an error.
     pub(crate) fn without_secrets(&self, text: &str) -> String {
+        // Some servers quote the rejected command and truncate long arguments. Part of a password
+        // would not be recognized below.
+        let text = text
+            .split(", with args beginning with")
+            .next()
+            .unwrap_or(text);
         match lock(&self.password)
             .as_deref()
             .filter(|password| !password.is_empty())
@@ -383,7 +322,7 @@ pub(crate) fn tls_hint(address: &ConnectionAddr, error: &RedisError) -> Option<S
 }
 
 pub(crate) fn is_wrong_password(error: &RedisError) -> bool {
-    error.code() == Some("WRONGPASS") || error.kind() == ErrorKind::AuthenticationFailed
+    error.code() == Some("WRONGPASS") || error::mentions(error, "password")
 }
 
 /// Returns `true` if the peer accepted the connection and then closed it.
@@ -394,14 +333,6 @@ pub(crate) fn is_closed_by_peer(error: &RedisError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn connections_disable_nagles_algorithm() {
-        let info: ConnectionInfo = "redis://127.0.0.1".parse().unwrap();
-        let options = ConnectConfig::new(info.clone(), ConnectSettings::default());
-        let (client, _) = options.client(info.addr(), None).await.unwrap();
-        assert!(client.get_connection_info().tcp_settings().nodelay());
-    }
 
     #[test]
     fn credentials_debug_output_hides_the_password() {

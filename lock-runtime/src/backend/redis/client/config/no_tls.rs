@@ -2,19 +2,19 @@
 //! a build.
 
 #![allow(
+    clippy::unused_async,
     clippy::unused_self,
     clippy::unnecessary_wraps,
     reason = "the interface is that of `tls.rs`"
 )]
 
-use futures_util::future::BoxFuture;
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisResult};
+use std::io;
+
+use tokio::net::TcpStream;
 
 use super::address::Address;
 use crate::types::error::StoreError;
 
-/// Opens sockets without TLS.
 #[derive(Clone, Default)]
 pub(crate) struct Transport {}
 
@@ -27,19 +27,7 @@ impl Transport {
         false
     }
 
-    pub(crate) fn prepare(&self, server: ConnectionInfo) -> Result<ConnectionInfo, StoreError> {
-        Ok(server)
-    }
-
-    pub(super) fn complete(&self, address: ConnectionAddr) -> ConnectionAddr {
-        address
-    }
-
-    pub(super) fn dial(
-        &self,
-        client: Client,
-        config: AsyncConnectionConfig,
-    ) -> BoxFuture<'_, RedisResult<MultiplexedConnection>> {
-        super::dial(client, config)
+    pub(crate) async fn secure<F>(&self, _: &str, _: impl Fn() -> F) -> io::Result<TcpStream> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 }

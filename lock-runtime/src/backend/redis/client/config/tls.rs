@@ -1,29 +1,28 @@
-//! TLS settings, and the choice of a rustls cryptography provider.
+//! TLS settings, and the names that a server's certificate may have.
 
-mod trust;
+#[cfg_attr(
+    any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"),
+    path = "tls/rustls.rs"
+)]
+#[cfg_attr(
+    not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")),
+    path = "tls/native.rs"
+)]
+mod library;
 
-use std::fmt;
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::{fmt, io};
 
-use futures_util::future::BoxFuture;
-use redis::aio::MultiplexedConnection;
-use redis::{
-    AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, RedisResult,
-    TlsCertificates,
-};
+use tokio::net::TcpStream;
 
-use super::address::{Address, host_of};
-use crate::types::error::{StoreError, StoreErrorKind};
-use trust::Trust;
+use super::address::{Address, configuration, host_of};
+use crate::types::error::StoreError;
+use crate::types::util::lock;
+use library::{Connector, Stream};
 
-/// Whether the system's TLS library is used. Another crate can still enable rustls in the `redis`
-/// crate.
-const IS_NATIVE: bool = cfg!(not(any(
-    feature = "tls-rustls-ring",
-    feature = "tls-rustls-aws-lc"
-)));
-/// The start of the only private key format that the system's library accepts.
-const PKCS8: &[u8] = b"-----BEGIN PRIVATE KEY-----";
+const BAD_CA: &str = "the CA certificate";
+const BAD_CLIENT: &str = "the client certificate or its private key";
 
 /// TLS settings for a private CA or a client certificate. Certificates and host names are verified
 /// by default.
@@ -44,13 +43,15 @@ const PKCS8: &[u8] = b"-----BEGIN PRIVATE KEY-----";
 #[derive(Clone, Default)]
 pub struct Tls {
     ca: Option<Vec<u8>>,
-    client: Option<ClientTlsConfig>,
+    /// The certificates and the private key.
+    client: Option<(Vec<u8>, Vec<u8>)>,
     is_unverified: bool,
 }
 
 impl Tls {
     /// Creates settings that trust the system's CA certificates and send no client certificate.
-    /// With rustls, `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's certificates.
+    /// With rustls, `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's certificates, and
+    /// Mozilla's are used if there are none. A manager reads them once, when it is created.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -68,10 +69,7 @@ impl Tls {
     /// (`BEGIN PRIVATE KEY`).
     #[must_use]
     pub fn client_pem(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.client = Some(ClientTlsConfig {
-            client_cert: certificate.into(),
-            client_key: key.into(),
-        });
+        self.client = Some((certificate.into(), key.into()));
         self
     }
 
@@ -87,59 +85,30 @@ impl Tls {
         self
     }
 
-    /// Returns the connection details with these settings applied.
-    fn apply(&self, info: &ConnectionInfo) -> Result<ConnectionInfo, StoreError> {
-        let unusable = |part: &str| {
-            let text = format!("{part} passed to .tls(…) is not valid PEM");
-            StoreError::new(StoreErrorKind::Configuration, text)
-        };
-        let with = |client_tls, root_cert| {
-            Client::build_with_tls(
-                info.clone(),
-                TlsCertificates {
-                    client_tls,
-                    root_cert,
-                },
-            )
-        };
-        if self
-            .ca
-            .as_deref()
-            .is_some_and(|pem| !has_block(pem, "CERTIFICATE"))
-        {
-            return Err(unusable("the CA certificate"));
-        }
-        with(None, self.ca.clone()).map_err(|_| unusable("the CA certificate"))?;
-        if let Some(client) = &self.client {
-            if !has_block(&client.client_cert, "CERTIFICATE") {
-                return Err(unusable("the client certificate"));
-            }
-            if !has_block(&client.client_key, "PRIVATE KEY") {
-                return Err(unusable("the client's private key"));
+    /// Checks that each PEM text has a block of its kind. Without one, it would be read as an empty
+    /// list.
+    fn check(&self) -> Result<(), StoreError> {
+        let (chain, key) = self
+            .client
+            .as_ref()
+            .map(|(chain, key)| (chain, key))
+            .unzip();
+        for (pem, kind, part) in [
+            (self.ca.as_ref(), "CERTIFICATE", BAD_CA),
+            (chain, "CERTIFICATE", "the client certificate"),
+            (key, "PRIVATE KEY", "the client's private key"),
+        ] {
+            let is_start = |line: &str| line.starts_with("-----BEGIN ") && line.contains(kind);
+            if pem.is_some_and(|pem| !String::from_utf8_lossy(pem).lines().any(is_start)) {
+                return Err(unusable(part));
             }
         }
-        let client = with(self.client.clone(), self.ca.clone()).map_err(|_| match &self.client {
-            Some(client) if IS_NATIVE && !client.client_key.starts_with(PKCS8) => {
-                let text = "with the feature tls-native, the client's private key passed to .tls(…) must be PKCS#8 with nothing before \
-                            it: convert it with `openssl pkcs8 -topk8 -nocrypt -in KEY`";
-                StoreError::new(StoreErrorKind::Configuration, text)
-            }
-            _ => unusable("the client certificate or its private key"),
-        })?;
-        let mut address = client.get_connection_info().addr().clone();
-        if let ConnectionAddr::TcpTls { insecure, .. } = &mut address {
-            *insecure = self.is_unverified;
-        }
-        Ok(info.clone().set_addr(address))
+        Ok(())
     }
 }
 
-/// Returns `true` if the PEM text has a block of this kind. Without one, it would be read as an
-/// empty list.
-fn has_block(pem: &[u8], kind: &str) -> bool {
-    let text = String::from_utf8_lossy(pem);
-    text.lines()
-        .any(|line| line.starts_with("-----BEGIN ") && line.contains(kind))
+fn unusable(part: &str) -> StoreError {
+    configuration(&format!("{part} passed to .tls(…) is not valid PEM"))
 }
 
 impl fmt::Debug for Tls {
@@ -152,12 +121,21 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Opens sockets, with TLS if the address requires it. `no_tls.rs` has the same interface.
+/// The TLS state of one manager. `no_tls.rs` has the same interface.
 #[derive(Clone, Default)]
 pub(crate) struct Transport {
     tls: Option<Tls>,
     /// `None` unless the URL uses TLS.
     trust: Option<Arc<Trust>>,
+}
+
+/// What the servers of one manager are verified against.
+struct Trust {
+    /// Shared by all connections, because building it reads the system's certificates.
+    connector: Connector,
+    url_hosts: Vec<String>,
+    /// The name in the certificate of the latest server that was announced by its IP address.
+    latest_name: Mutex<String>,
 }
 
 impl From<Tls> for Transport {
@@ -172,74 +150,75 @@ impl From<Tls> for Transport {
 impl Transport {
     /// Returns the transport for the servers of one URL.
     pub(crate) fn for_address(&self, address: &Address) -> Result<Self, StoreError> {
-        if self.tls.is_some() && !address.has_tls() {
+        let mut transport = self.clone();
+        if address.has_tls() {
+            let tls = self.tls.clone().unwrap_or_default();
+            tls.check()?;
+            let servers = address.servers().iter();
+            transport.trust = Some(Arc::new(Trust {
+                connector: Connector::new(&tls)?,
+                url_hosts: servers.map(|server| host_of(server.addr())).collect(),
+                latest_name: Mutex::default(),
+            }));
+        } else if self.tls.is_some() {
             let text = ".tls(…) was set, but the Redis URL does not use TLS: write rediss://";
-            return Err(StoreError::new(StoreErrorKind::Configuration, text));
+            return Err(configuration(text));
         }
-        let hosts = address
-            .servers()
-            .iter()
-            .map(|server| host_of(server.addr()))
-            .collect();
-        let trust = address
-            .has_tls()
-            .then(|| Arc::new(Trust::new(self.tls.clone(), hosts)));
-        Ok(Self {
-            tls: self.tls.clone(),
-            trust,
-        })
+        Ok(transport)
     }
 
     pub(crate) fn is_unverified(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_unverified)
     }
 
-    /// Applies the application's certificates to a server in the URL.
-    pub(crate) fn prepare(&self, server: ConnectionInfo) -> Result<ConnectionInfo, StoreError> {
-        if !matches!(server.addr(), ConnectionAddr::TcpTls { .. }) {
-            return Ok(server);
-        }
-        install_provider();
-        match &self.tls {
-            Some(tls) => tls.apply(&server),
-            None => Ok(server),
-        }
-    }
-
-    /// See [`Trust::complete`].
-    pub(super) fn complete(&self, address: ConnectionAddr) -> ConnectionAddr {
-        match &self.trust {
-            Some(trust) => trust.complete(address),
-            None => address,
-        }
-    }
-
-    pub(super) fn dial(
+    /// Makes a TLS handshake on a socket from `connect`.
+    ///
+    /// Sentinels and Cluster nodes often announce IP addresses, while their certificate has only
+    /// the name in the URL. The handshake is then repeated with that name, on a new socket. Later
+    /// connections start with the name that worked.
+    pub(crate) async fn secure<F: Future<Output = io::Result<TcpStream>>>(
         &self,
-        client: Client,
-        config: AsyncConnectionConfig,
-    ) -> BoxFuture<'_, RedisResult<MultiplexedConnection>> {
-        match &self.trust {
-            Some(trust) => Box::pin(trust.dial(client, config)),
-            None => super::dial(client, config),
+        host: &str,
+        connect: impl Fn() -> F,
+    ) -> io::Result<Stream> {
+        let trust = self.trust.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
+        if !is_ip(host) || trust.url_hosts.iter().any(|listed| listed == host) {
+            return trust.connector.connect(host, connect().await?).await;
         }
+        let mut names = vec![host];
+        names.extend(
+            trust
+                .url_hosts
+                .iter()
+                .map(String::as_str)
+                .filter(|name| !is_ip(name)),
+        );
+        names.sort_by_cached_key(|name| *lock(&trust.latest_name) != *name);
+        let mut mismatch = io::ErrorKind::InvalidData.into();
+        for name in names {
+            match trust.connector.connect(name, connect().await?).await {
+                Err(error) if is_wrong_name(&error) && name == host => mismatch = error,
+                Err(error) if is_wrong_name(&error) => {}
+                result => {
+                    name.clone_into(&mut lock(&trust.latest_name));
+                    return result;
+                }
+            }
+        }
+        Err(mismatch)
     }
 }
 
-/// Installs a rustls provider unless the application has installed one, because rustls panics
-/// without it.
-fn install_provider() {
-    #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
-    if rustls::crypto::CryptoProvider::get_default().is_none() {
-        #[cfg(feature = "tls-rustls-ring")]
-        #[allow(
-            deprecated,
-            reason = "rustls 0.23.48 deprecates ring for lacking post-quantum algorithms, but this feature selects it"
-        )]
-        let provider = rustls::crypto::ring::default_provider();
-        #[cfg(not(feature = "tls-rustls-ring"))]
-        let provider = rustls::crypto::aws_lc_rs::default_provider();
-        // Another thread may have installed one in the meantime.
-        provider.install_default().ok();
-    }
+/// Recognizes the wordings of rustls, of OpenSSL and macOS, and of Windows.
+fn is_wrong_name(error: &io::Error) -> bool {
+    let text = error.to_string();
+    [
+        "not valid for name",
+        "NotValidForName",
+        "mismatch",
+        "name does not match",
+    ]
+    .iter()
+    .any(|words| text.contains(words))
 }

@@ -7,7 +7,7 @@
 //! Without this pacing and the growing intervals between attempts to connect, managers that renew
 //! leases never recover from a stall in the `availability` benchmark.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -20,8 +20,8 @@ const PROMPT_FRACTION: u32 = 8;
 
 /// The delayed requests of one connection.
 pub(crate) struct Backlog {
-    /// The round-trip time of the handshake.
-    round_trip: Duration,
+    /// The round-trip time of the handshake, if that has measured it.
+    pub(super) round_trip: OnceLock<Duration>,
     state: Mutex<State>,
 }
 
@@ -41,9 +41,9 @@ impl State {
 }
 
 impl Backlog {
-    pub(crate) fn new(round_trip: Duration) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            round_trip,
+            round_trip: OnceLock::new(),
             state: Mutex::new(State::new()),
         }
     }
@@ -60,7 +60,8 @@ impl Backlog {
         let permit = window.acquire_owned().await.ok()?;
         let now = Instant::now();
         lock(&self.state).last_admitted = now;
-        let prompt_until = now + self.round_trip.min(timeout / 2) + timeout / PROMPT_FRACTION;
+        let round_trip = self.round_trip.get().copied().unwrap_or_default();
+        let prompt_until = now + round_trip.min(timeout / 2) + timeout / PROMPT_FRACTION;
         Some(BacklogPermit {
             permit,
             prompt_until,
@@ -108,7 +109,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn window_grows_only_with_prompt_replies() {
-        let backlog = Backlog::new(Duration::from_millis(50));
+        let backlog = Backlog::new();
+        backlog.round_trip.set(Duration::from_millis(50)).unwrap();
         for (window, latency) in [(1, 150), (2, 150), (4, 151), (4, 0), (8, 0)] {
             let permits = admit_all(&backlog);
             assert_eq!(permits.len(), window);
@@ -121,7 +123,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_that_is_not_polled_does_not_block_the_others() {
-        let backlog = Backlog::new(Duration::ZERO);
+        let backlog = Backlog::new();
         let _stuck = admit_all(&backlog);
         advance(TIMEOUT * 2).await;
         assert_eq!(admit_all(&backlog).len(), 1);

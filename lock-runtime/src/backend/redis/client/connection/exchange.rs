@@ -5,7 +5,6 @@
 //! has timed out, and passes the reply on, so that the request can be resumed instead of being sent
 //! again.
 
-use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -33,7 +32,7 @@ pub(crate) struct Due {
 
 /// The reply to a command.
 pub(crate) enum PendingReply {
-    /// The reply is read only while this future is polled.
+    /// An external connection reads the reply only while this future is polled.
     Direct(BoxFuture<'static, Result<Value, Failure>>),
     /// Another task reads the reply.
     Forwarded(ReplyReceiver),
@@ -43,11 +42,7 @@ impl Future for PendingReply {
     type Output = Result<Value, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let stopped = |_| {
-            let error =
-                io::Error::new(io::ErrorKind::BrokenPipe, "the connection task has stopped");
-            Err(Failure::Closed(error.into()))
-        };
+        let stopped = |_| Err(Failure::Closed(error::disconnected()));
         match &mut *self {
             Self::Direct(reply) => reply.poll_unpin(cx),
             Self::Forwarded(receiver) => receiver

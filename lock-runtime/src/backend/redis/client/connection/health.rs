@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{BoxFuture, select};
 use redis::RedisError;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -46,9 +46,8 @@ pub(crate) struct Health {
     pub(crate) runtime: Handle,
     /// `None` without RESP3.
     pub(crate) tracking: Option<Arc<Tracking>>,
-    backlog: Backlog,
-    /// Shared with the push handler, which sets it on a disconnection.
-    is_closed: Arc<AtomicBool>,
+    pub(super) backlog: Backlog,
+    is_closed: AtomicBool,
     replies: AtomicU64,
     is_silent: AtomicBool,
     slow_until: Mutex<Option<Instant>>,
@@ -67,17 +66,12 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(crate) fn new(
-        runtime: Handle,
-        is_closed: Arc<AtomicBool>,
-        tracking: Option<Arc<Tracking>>,
-        round_trip: Duration,
-    ) -> Self {
-        Self {
+    pub(crate) fn new(runtime: Handle, tracking: Option<Arc<Tracking>>) -> Arc<Self> {
+        Arc::new(Self {
             runtime,
             tracking,
-            backlog: Backlog::new(round_trip),
-            is_closed,
+            backlog: Backlog::new(),
+            is_closed: AtomicBool::new(false),
             replies: AtomicU64::new(0),
             is_silent: AtomicBool::new(false),
             slow_until: Mutex::default(),
@@ -89,7 +83,7 @@ impl Health {
             on_silence: Notify::new(),
             on_caught_up: Notify::new(),
             on_heartbeat: Notify::new(),
-        }
+        })
     }
 
     pub(crate) fn is_usable(&self) -> bool {
@@ -108,6 +102,14 @@ impl Health {
 
     pub(crate) async fn closed(&self) {
         until(&self.on_close, || !self.is_usable()).await;
+    }
+
+    /// Runs a task on the connection's runtime, until the connection is closed.
+    pub(crate) fn spawn(self: &Arc<Self>, task: BoxFuture<'static, ()>) {
+        let health = Arc::clone(self);
+        self.runtime.spawn(async move {
+            select(pin!(health.closed()), task).await;
+        });
     }
 
     /// Returns a counter that grows whenever the connection receives replies.
@@ -202,7 +204,7 @@ impl Health {
         }
     }
 
-    async fn caught_up(&self, priority: Priority) {
+    pub(super) async fn caught_up(&self, priority: Priority) {
         until(&self.on_caught_up, || !self.is_behind(priority)).await;
     }
 
@@ -307,12 +309,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_millis(100);
 
     fn health() -> Arc<Health> {
-        Arc::new(Health::new(
-            Handle::current(),
-            Arc::default(),
-            None,
-            Duration::ZERO,
-        ))
+        Health::new(Handle::current(), None)
     }
 
     #[tokio::test]
@@ -358,12 +355,7 @@ mod tests {
         let blocked = tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap();
-        let health = Arc::new(Health::new(
-            blocked.handle().clone(),
-            Arc::default(),
-            None,
-            Duration::ZERO,
-        ));
+        let health = Health::new(blocked.handle().clone(), None);
         let began = Instant::now();
         health.given_up(PATIENCE).await;
         health.given_up(PATIENCE).await;

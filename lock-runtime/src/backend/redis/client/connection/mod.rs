@@ -12,15 +12,18 @@
 //!   record, so that an undo can be sent behind the request.
 
 pub(crate) mod backlog;
+mod decoder;
 pub(crate) mod exchange;
 pub(crate) mod external;
 pub(crate) mod handshake;
 pub(crate) mod health;
 pub(crate) mod hello;
+pub(crate) mod login;
 pub(crate) mod owned;
 pub(crate) mod pipeline;
 pub(crate) mod replicas;
 pub(crate) mod shard;
+mod socket;
 pub(crate) mod tracking;
 
 use std::pin::{Pin, pin};
@@ -37,7 +40,9 @@ use self::external::External;
 use self::health::{Health, Priority};
 use self::owned::Owned;
 use self::pipeline::Framing;
+use self::replicas::Replication;
 use self::tracking::{Changes, Tracking};
+use super::encoded::{Encoded, command};
 use super::error::{self, ErrorClass, Failure};
 use super::request_log::{InFlight, RequestLog, Unlogged};
 use super::script::By;
@@ -94,24 +99,35 @@ impl Connection {
     /// happens if the future is dropped.
     pub(crate) async fn send(
         &self,
-        command: Cmd,
+        command: Encoded<'_>,
         framing: Framing,
         log: &dyn RequestLog,
         due: Due,
     ) -> Result<Value, Failure> {
         match &*self.0 {
             ConnectionKind::Owned(Owned { pipeliner, .. }) => {
-                let breaker = pipeliner.replication.as_ref().filter(|_| framing.is_gated);
-                let _trial = breaker.map(|breaker| breaker.admit()).transpose()?;
+                let breaker = pipeliner.replication().filter(|_| framing.is_gated);
+                let _trial = breaker.map(Replication::admit).transpose()?;
                 let id = log.begin(InFlight::Owned(self))?;
-                let (reply, _caller) = pipeliner.submit(command, framing);
+                let (reply, _caller) = pipeliner.submit(&command, framing);
                 Exchange::new(self, log, id, due, reply).await
             }
             ConnectionKind::External(external) => {
-                let (reply, id) = external.start(command, log).boxed().await?;
+                let (reply, id) = external.start(command.into_cmd(), log).boxed().await?;
                 Exchange::new(self, log, id, due, PendingReply::Direct(reply)).await
             }
         }
+    }
+
+    /// Sends a command that needs no cleanup and times out `at`, once the connection is not behind.
+    pub(crate) async fn send_unlogged(&self, command: Cmd, at: Instant) -> Result<Value, Failure> {
+        let priority = Priority::Normal;
+        if let Some(health) = self.health() {
+            health.caught_up(priority).await;
+        }
+        let due = Due { at, priority };
+        self.send(command.into(), Framing::default(), &Unlogged, due)
+            .await
     }
 
     /// Returns the state that all handles share.
@@ -201,18 +217,8 @@ impl Connection {
             return Some(*accepted);
         }
         let enable = async || {
-            let mut command = redis::cmd("CLIENT");
-            command.arg("TRACKING").arg("ON");
-            let due = Due {
-                at: give_up,
-                priority: Priority::Normal,
-            };
-            match await_until(
-                give_up,
-                pin!(self.send(command, Framing::default(), &Unlogged, due)),
-            )
-            .await
-            {
+            let command = command(&["CLIENT", "TRACKING", "ON"]);
+            match await_until(give_up, pin!(self.send_unlogged(command, give_up))).await {
                 Some(Ok(_)) => Ok(true),
                 Some(Err(Failure::Reply(error)))
                     if error::classify(&error) == ErrorClass::Refused =>

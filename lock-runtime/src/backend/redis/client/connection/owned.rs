@@ -2,16 +2,14 @@
 //! to receive pushes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use redis::ConnectionAddr;
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::handshake::{Expected, ServerState};
 use super::health::Health;
-use super::pipeline::{Framing, Pipeliner};
+use super::pipeline::Pipeliner;
 use super::tracking::Tracking;
 use crate::backend::redis::client::script_access::Uploads;
 
@@ -23,11 +21,6 @@ pub(crate) struct Owned {
     pub(crate) expected: Expected,
     pub(crate) opened: Instant,
     pub(crate) uploads: Uploads,
-    /// Aborted when the connection is dropped.
-    pub(crate) tasks: Vec<AbortHandle>,
-    /// The connection is subscribed to the channels of the
-    /// [`Subscriber`](crate::backend::redis::client::hooks::Subscriber).
-    pub(crate) is_subscribed: Arc<AtomicBool>,
 }
 
 impl Owned {
@@ -38,7 +31,7 @@ impl Owned {
     /// connection, and a third keeps opening spare connections to a server that is known to be slow.
     pub(crate) fn patience(&self, timeout: Duration) -> Duration {
         // A connection that is blocked in `WAIT` replies to nothing else.
-        let is_slow = self.pipeliner.replication.is_some() || self.health.is_slow();
+        let is_slow = self.pipeliner.replication().is_some() || self.health.is_slow();
         if is_slow {
             timeout * 3 / 4
         } else {
@@ -50,7 +43,7 @@ impl Owned {
     pub(crate) fn load_script(&self, text: Vec<u8>) {
         let mut load = redis::cmd("SCRIPT");
         load.arg("LOAD").arg(text);
-        drop(self.pipeliner.enqueue(load, Framing::default()));
+        drop(self.pipeliner.enqueue(load));
     }
 
     /// Returns `None` if the connection does not use RESP3.
@@ -60,10 +53,9 @@ impl Owned {
 
     /// Returns `false` if the connection is known not to receive both messages and key changes.
     pub(crate) fn receives_messages(&self) -> bool {
-        self.is_subscribed.load(Ordering::Acquire)
-            && self
-                .tracking()
-                .is_some_and(|tracking| tracking.accepted.get() != Some(&false))
+        self.tracking().is_some_and(|tracking| {
+            tracking.subscribed.get() == Some(&true) && tracking.accepted.get() != Some(&false)
+        })
     }
 
     /// Returns `true` if the server remembers the keys that this connection reads.
@@ -92,7 +84,7 @@ impl Owned {
 
 impl Drop for Owned {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+        // Ends the tasks that share the socket.
         self.health.close();
     }
 }

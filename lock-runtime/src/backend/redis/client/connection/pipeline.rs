@@ -1,64 +1,55 @@
-//! The FIFO queue of one connection, and the task that writes it.
+//! The socket of one connection, its FIFO queue, and the task that reads it.
 //!
 //! # Algorithm
 //!
-//! 1. A caller appends its command to the last batch and wakes the writer task.
-//! 2. If other callers are active, the writer yields once so that their commands join the batch.
-//! 3. The writer hands each batch to the connection as one pipeline, without waiting for earlier
-//!    replies.
-//! 4. It distributes the replies, oldest batch first and one batch at a time. The next commands of
-//!    those callers are written before more callers run, so that the process and the server work at
-//!    the same time.
+//! 1. A caller appends the bytes of its command to the queue.
+//! 2. A lone caller, or the one that fills a batch, writes the queue to the socket itself. So the
+//!    server works while the other callers run.
+//! 3. Any other caller wakes the task, which yields once so that more commands join, and then
+//!    writes them.
+//! 4. The task reads the replies and passes each to the oldest recipient.
 //!
-//! A lone caller bypasses the empty queue, which saves two task switches for each command.
-//!
-//! With `.replicas(n)`, a batch ends in one `WAIT`. That blocks the connection, so only one batch
-//! is in flight at a time.
+//! With `.replicas(n)`, a batch ends in one `WAIT`. That blocks the connection, so the next batch
+//! is written only after its reply.
 //!
 //! # Invariants
 //!
-//! - Commands are written in the order in which they were submitted. So an undo that is queued
-//!   after a command is executed after it.
-//! - `ASKING` and its command are in the same batch, so no other command can come between them.
-//! - No timer runs here. Deadlines belong to the
-//!   [`client`](crate::backend::redis::client::execute).
+//! - Commands are written in the order in which they were submitted, even if their callers have
+//!   gone. So an undo that is queued after a command is executed after it.
+//! - Each command has exactly one reply. A reply without a command closes the connection.
+//! - No other command comes between `ASKING` and its command.
+//! - `output` is locked before `queue`. No reply is delivered under either lock.
+//! - No timer runs here. Deadlines belong to the callers.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::mem::{self, MaybeUninit};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::{Context, Poll, Waker, ready};
 
-use futures_util::future::BoxFuture;
-use redis::aio::MultiplexedConnection;
-use redis::{Cmd, Pipeline, RedisResult, Value};
-use tokio::runtime::Handle;
+use redis::{Arg, Cmd, PushKind, RedisError, RedisResult, Value};
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
-use tokio::task::{AbortHandle, unconstrained, yield_now};
+use tokio::task::{AbortHandle, yield_now};
 
+use super::decoder::{Decoder, IDLE_CAPACITY};
 use super::exchange::PendingReply;
 use super::health::Health;
 use super::replicas::Replication;
+use super::socket::{Reader, Writer};
+use super::tracking::Tracking;
 use crate::backend::redis::client::command::WriteTest;
+use crate::backend::redis::client::encoded::Encoded;
 use crate::backend::redis::client::error::{self, Failure};
 use crate::types::util::lock;
 
 /// Batches are short, so that some callers can run while the server works on the commands of
 /// others.
 const MAX_BATCH: usize = 24;
-/// The writer yields after delivering this many replies.
-const PORTION: usize = 16;
-/// After this many portions, all replies are delivered at once. On a busy runtime, they would
-/// otherwise pile up.
-const MAX_DEFERRALS: u32 = 8;
-/// Batches that end in `WAIT` are sent one at a time, so they are long.
-const MAX_REPLICATED_BATCH: usize = 4096;
-/// The capacity of the `redis` crate's channel to its connection task.
-pub(crate) const CHANNEL_CAPACITY: usize = 1024;
-/// Keeps that channel from filling up, even with a bypass after each batch. A batch that had to
-/// wait for room could be overtaken by the next one.
-const MAX_IN_FLIGHT: usize = CHANNEL_CAPACITY / 3;
 
 /// The commands that accompany a command.
 #[derive(Debug, Clone, Copy, Default)]
@@ -71,40 +62,26 @@ pub(crate) struct Framing {
     pub(crate) is_gated: bool,
 }
 
-pub(crate) struct Pipeliner {
-    connection: MultiplexedConnection,
-    health: Arc<Health>,
-    queue: Mutex<Queue>,
-    /// The number of callers that are waiting for a reply.
-    callers: AtomicUsize,
-    pub(crate) replication: Option<Arc<Replication>>,
+/// Receives what a server sends without a command.
+pub(crate) trait Listener: Send + Unpin {
+    /// Returns `true` if the value is a message. Otherwise it is a reply.
+    fn on_value(&mut self, value: &Value) -> bool;
+
+    /// The socket has failed, or the server has closed it.
+    fn on_disconnect(&mut self) {}
 }
 
+/// The optional parts of a connection.
 #[derive(Default)]
-struct Queue {
-    batches: VecDeque<WriteBatch>,
-    /// The size of the previous batch, used to preallocate the next one.
-    last_size: usize,
-    /// Set while the writer is idle.
-    writer: Option<Waker>,
-    /// A command has bypassed the queue since the last batch, and has no reply.
-    is_bypassed: bool,
-    is_closed: bool,
-}
-
-struct WriteBatch {
-    pipeline: Pipeline,
-    recipients: Vec<(Recipient, Framing)>,
-}
-
-enum Recipient {
-    Caller(oneshot::Sender<Result<Value, Failure>>),
-    Sink(SinkHandle),
+pub(crate) struct Setup {
+    pub(crate) listener: Option<Box<dyn Listener>>,
+    pub(crate) tracking: Option<Arc<Tracking>>,
+    pub(crate) replication: Option<Arc<Replication>>,
 }
 
 /// Receives the reply to a command that no caller awaits.
 pub(crate) trait ReplySink: Send + Sync {
-    /// The command has been handed to its connection.
+    /// The command is being written.
     fn on_sent(&self);
 
     fn on_reply(&self, reply: Result<Value, Failure>);
@@ -122,17 +99,31 @@ impl Drop for SinkHandle {
     }
 }
 
+enum Recipient {
+    Caller(oneshot::Sender<Result<Value, Failure>>),
+    Sink(SinkHandle),
+    /// For [`Pipeliner::query`], with the command's last argument. If that is a channel, the
+    /// confirmation of its subscription is the reply.
+    Query(oneshot::Sender<RedisResult<Value>>, Box<[u8]>),
+    Asking,
+    Wait,
+}
+
 impl Recipient {
-    fn deliver(self, result: Result<Value, Failure>) {
+    fn deliver(self, result: RedisResult<Value>) {
+        match self {
+            Self::Query(caller, _) => drop(caller.send(result)),
+            other => other.deliver_result(result.map_err(Failure::from)),
+        }
+    }
+
+    fn deliver_result(self, result: Result<Value, Failure>) {
         match self {
             Self::Caller(caller) => drop(caller.send(result)),
             // A panic in the callback (in a `tracing` subscriber, for example) must not stop the
-            // writer.
-            Self::Sink(sink) => {
-                drop(catch_unwind(AssertUnwindSafe(move || {
-                    sink.0.on_reply(result);
-                })));
-            }
+            // task.
+            Self::Sink(sink) => drop(catch_unwind(AssertUnwindSafe(|| sink.0.on_reply(result)))),
+            Self::Query(..) | Self::Asking | Self::Wait => {}
         }
     }
 }
@@ -146,307 +137,406 @@ impl Drop for CallerGuard<'_> {
     }
 }
 
+/// Dropping it closes the socket.
+pub(crate) struct Pipeliner {
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+struct Shared {
+    queue: Mutex<Queue>,
+    /// The socket, and the bytes that it has not accepted yet. `None` once it is closed.
+    output: Mutex<Option<(Writer, Vec<u8>)>>,
+    /// The number of callers that are waiting for a reply.
+    callers: AtomicUsize,
+    /// Set when the task first runs.
+    task: OnceLock<Waker>,
+    health: Arc<Health>,
+    replication: Option<Arc<Replication>>,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// Oldest first.
+    recipients: VecDeque<(Recipient, Option<WriteTest>)>,
+    /// The commands of the last `unsent` recipients.
+    bytes: Vec<u8>,
+    unsent: usize,
+    /// The task has been woken, and will write.
+    is_due: bool,
+    /// A `WAIT` has no reply.
+    is_blocked: bool,
+    is_closed: bool,
+}
+
+impl Queue {
+    fn push(&mut self, command: &Encoded<'_>, recipient: Recipient, wait: Option<WriteTest>) {
+        command.write(&mut self.bytes);
+        self.recipients.push_back((recipient, wait));
+        self.unsent += 1;
+    }
+}
+
 impl Pipeliner {
-    pub(crate) fn new(
-        connection: MultiplexedConnection,
-        health: Arc<Health>,
-        replication: Option<Arc<Replication>>,
-    ) -> Self {
-        Self {
-            connection,
-            health,
+    /// Starts the task on the current runtime. The first command must be a [query](Self::query).
+    pub(crate) fn start((reader, writer): (Reader, Writer), setup: Setup) -> Self {
+        let shared = Arc::new(Shared {
             queue: Mutex::default(),
+            output: Mutex::new(Some((writer, Vec::new()))),
             callers: AtomicUsize::new(0),
-            replication,
-        }
-    }
-
-    /// Starts the writer. It runs until it is aborted or the runtime shuts down.
-    pub(crate) fn spawn(self: &Arc<Self>, runtime: &Handle) -> AbortHandle {
-        let writer = Writer {
-            pipeliner: Arc::clone(self),
-            in_flight: VecDeque::new(),
+            task: OnceLock::new(),
+            health: Health::new(Handle::current(), setup.tracking),
+            replication: setup.replication,
+        });
+        let task = tokio::spawn(Task {
+            shared: Arc::clone(&shared),
+            reader,
+            decoder: Decoder::default(),
+            listener: setup.listener,
+            asking: None,
+            unacknowledged: Vec::new(),
+            has_started: false,
             has_yielded: false,
-            deferred: 0,
-        };
-        // Unconstrained, because tokio's budget could otherwise defer the write of a batch and
-        // reorder it.
-        runtime.spawn(unconstrained(writer)).abort_handle()
+        });
+        let task = task.abort_handle();
+        Self { shared, task }
     }
 
-    /// Submits a caller's command. The caller must poll the reply immediately, and keeps the guard
-    /// while it waits.
+    pub(crate) fn health(&self) -> &Arc<Health> {
+        &self.shared.health
+    }
+
+    pub(crate) fn replication(&self) -> Option<&Replication> {
+        self.shared.replication.as_deref()
+    }
+
+    /// Submits a caller's command. The caller keeps the guard while it waits.
     pub(crate) fn submit(
-        self: &Arc<Self>,
-        command: Cmd,
+        &self,
+        command: &Encoded<'_>,
         framing: Framing,
     ) -> (PendingReply, CallerGuard<'_>) {
-        let is_alone = self.callers.fetch_add(1, Ordering::Relaxed) == 0;
-        let caller = CallerGuard(&self.callers);
-        if !(is_alone && !framing.asking && self.replication.is_none() && self.start_bypass()) {
-            return (self.enqueue(command, framing), caller);
-        }
-        let this = Arc::clone(self);
-        let bypass = async move {
-            // Unconstrained, so that the first poll hands the command to the connection.
-            let reply = unconstrained(this.connection.clone().send_packed_command(&command)).await;
-            lock(&this.queue).is_bypassed = false;
-            let reply = reply.inspect_err(|_| this.health.close())?;
-            this.health.note_reply();
-            Ok(reply.extract_error()?)
-        };
-        (PendingReply::Direct(Box::pin(bypass)), caller)
-    }
-
-    fn start_bypass(&self) -> bool {
-        let mut queue = lock(&self.queue);
-        let may_bypass = queue.writer.is_some() && queue.batches.is_empty() && !queue.is_bypassed;
-        queue.is_bypassed |= may_bypass;
-        may_bypass
-    }
-
-    /// Queues a command immediately. It is written even if the returned future is dropped.
-    pub(crate) fn enqueue(&self, command: Cmd, framing: Framing) -> PendingReply {
+        let is_alone = self.shared.callers.fetch_add(1, Ordering::Relaxed) == 0;
         let (sender, receiver) = oneshot::channel();
-        let queue = self.push(command, Recipient::Caller(sender), framing);
-        if let Some(writer) = queue.and_then(|mut queue| queue.writer.take()) {
-            writer.wake();
+        if let Some(mut queue) = self.open_queue() {
+            if framing.asking {
+                queue.push(&redis::cmd("ASKING").into(), Recipient::Asking, None);
+            }
+            queue.push(command, Recipient::Caller(sender), framing.wait);
+            if is_alone || queue.unsent >= MAX_BATCH && self.replication().is_none() {
+                drop(queue);
+                self.write_now();
+            } else {
+                self.wake(queue);
+            }
         }
-        PendingReply::Forwarded(receiver)
+        let caller = CallerGuard(&self.shared.callers);
+        (PendingReply::Forwarded(receiver), caller)
+    }
+
+    /// Sends a command immediately. It is written even if the returned future is dropped.
+    pub(crate) fn enqueue(&self, command: Cmd) -> PendingReply {
+        self.submit(&command.into(), Framing::default()).0
     }
 
     /// Queues a command that no caller awaits. It is written with the next command, or when this
     /// thread has nothing else to do. If `block_on` returns first, tokio discards that wake-up, and
     /// the caller must treat the connection like one whose runtime is blocked.
     ///
-    /// Waking the writer now would put it into this worker's LIFO slot, where no other thread can
+    /// Waking the task now would put it into this worker's LIFO slot, where no other thread can
     /// steal it. If the caller then blocked its thread, all commands on the connection would wait.
-    pub(crate) fn send_in_background(&self, command: Cmd, sink: SinkHandle) {
-        let queue = self.push(command, Recipient::Sink(sink), Framing::default());
-        if let Some(writer) = queue.and_then(|queue| queue.writer.clone()) {
-            // The first poll of `yield_now` hands the waker to the scheduler.
-            let _pending = pin!(yield_now()).poll(&mut Context::from_waker(&writer));
-        }
-    }
-
-    /// Appends a command and returns the locked queue, or `None` if the writer has stopped.
-    fn push(
-        &self,
-        command: Cmd,
-        recipient: Recipient,
-        framing: Framing,
-    ) -> Option<MutexGuard<'_, Queue>> {
-        let limit = if self.replication.is_some() {
-            MAX_REPLICATED_BATCH
-        } else {
-            MAX_BATCH
+    pub(crate) fn send_in_background(&self, command: &Encoded<'_>, sink: SinkHandle) {
+        let Some(mut queue) = self.open_queue() else {
+            return;
         };
-        let mut queue = lock(&self.queue);
-        if queue.is_closed {
-            // Unlock first: dropping the recipient runs the caller's code.
-            drop(queue);
-            return None;
-        }
-        if queue
-            .batches
-            .back()
-            .is_none_or(|last| last.recipients.len() >= limit)
+        queue.push(command, Recipient::Sink(sink), None);
+        drop(queue);
+        self.wake_when_idle();
+    }
+
+    /// Sends a command that sets up or maintains the connection. Its reply does not count as a sign
+    /// of [`Health`], because a proxy in front of a stalled server may send it.
+    pub(crate) async fn query(&self, command: Cmd) -> RedisResult<Value> {
+        self.query_all(vec![command]).await?.swap_remove(0)
+    }
+
+    /// Sends several [queries](Self::query) in one write. Fails unless each has a reply.
+    pub(crate) async fn query_all(
+        &self,
+        commands: Vec<Cmd>,
+    ) -> RedisResult<Vec<RedisResult<Value>>> {
+        let mut receivers = Vec::new();
         {
-            let size = queue.last_size;
-            queue.batches.push_back(WriteBatch {
-                pipeline: Pipeline::with_capacity(size),
-                recipients: Vec::with_capacity(size),
-            });
-        }
-        if let Some(batch) = queue.batches.back_mut() {
-            if framing.asking {
-                batch.pipeline.cmd("ASKING");
+            let mut queue = self.open_queue().ok_or_else(error::disconnected)?;
+            for command in commands {
+                let (sender, receiver) = oneshot::channel();
+                let last = match command.args_iter().last() {
+                    Some(Arg::Simple(last)) => last.into(),
+                    _ => Box::default(),
+                };
+                queue.push(&command.into(), Recipient::Query(sender, last), None);
+                receivers.push(receiver);
             }
-            batch.pipeline.add_command(command);
-            batch.recipients.push((recipient, framing));
-        }
-        Some(queue)
-    }
-
-    fn pop(&self) -> Option<WriteBatch> {
-        let mut queue = lock(&self.queue);
-        let batch = queue.batches.pop_front()?;
-        queue.last_size = batch.recipients.len();
-        // No command may bypass this batch before it is written.
-        queue.writer = None;
-        // A bypass whose caller was cancelled ends here.
-        queue.is_bypassed = false;
-        Some(batch)
-    }
-}
-
-struct Writer {
-    pipeliner: Arc<Pipeliner>,
-    /// Oldest first.
-    in_flight: VecDeque<SentBatch>,
-    has_yielded: bool,
-    /// How many times in a row the writer has left replies for its next poll.
-    deferred: u32,
-}
-
-struct SentBatch {
-    replies: BoxFuture<'static, RedisResult<Vec<Value>>>,
-    recipients: Vec<(Recipient, Framing)>,
-    ends_in_wait: bool,
-}
-
-impl Writer {
-    fn has_room(&self) -> bool {
-        self.in_flight.len()
-            < if self.pipeliner.replication.is_some() {
-                1
-            } else {
-                MAX_IN_FLIGHT
+            if !receivers.is_empty() {
+                self.wake(queue);
             }
+        }
+        let mut replies = Vec::new();
+        for receiver in receivers {
+            match receiver.await.map_err(|_| error::disconnected())? {
+                Err(error) if error.code().is_none() => return Err(error),
+                reply => replies.push(reply),
+            }
+        }
+        Ok(replies)
     }
 
+    /// Locks the queue, unless the task has stopped.
+    fn open_queue(&self) -> Option<MutexGuard<'_, Queue>> {
+        Some(lock(&self.shared.queue)).filter(|queue| !queue.is_closed)
+    }
+
+    /// Makes the task write the queue. A task that has not run yet does that anyway.
+    fn wake(&self, mut queue: MutexGuard<'_, Queue>) {
+        let was_due = mem::replace(&mut queue.is_due, true);
+        drop(queue);
+        if let Some(task) = self.shared.task.get().filter(|_| !was_due) {
+            task.wake_by_ref();
+        }
+    }
+
+    /// Wakes the task when this thread has nothing else to do, or now if it is not one of the
+    /// runtime's threads.
+    fn wake_when_idle(&self) {
+        if let Some(task) = self.shared.task.get() {
+            // The first poll of `yield_now` hands the waker to the scheduler.
+            let _pending = pin!(yield_now()).poll(&mut Context::from_waker(task));
+        }
+    }
+
+    /// Writes the queue on this thread. The task takes over if the socket is busy, full or broken.
+    fn write_now(&self) {
+        let is_written = self.shared.task.get().is_some_and(|task| {
+            let cx = &mut Context::from_waker(task);
+            let output = self.shared.output.try_lock();
+            output.is_ok_and(|output| matches!(self.shared.write(output, cx), Poll::Ready(Ok(()))))
+        });
+        if !is_written {
+            self.wake(lock(&self.shared.queue));
+        } else if self.shared.health.runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+            // If the worker that last polled for I/O is blocked, no other does so until it is woken.
+            self.wake_when_idle();
+        }
+    }
+}
+
+impl Drop for Pipeliner {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Shared {
+    /// Writes the queue, as far as the socket accepts it.
     fn write(
-        &mut self,
-        WriteBatch {
-            mut pipeline,
-            recipients,
-        }: WriteBatch,
+        &self,
+        mut output: MutexGuard<'_, Option<(Writer, Vec<u8>)>>,
         cx: &mut Context<'_>,
-    ) {
-        let wait = self
-            .pipeliner
-            .replication
-            .as_ref()
-            .filter(|_| recipients.iter().any(|(_, framing)| framing.wait.is_some()));
-        if let Some(replication) = wait {
-            pipeline.add_command(replication.command());
+    ) -> Poll<RedisResult<()>> {
+        let Some((writer, bytes)) = &mut *output else {
+            return Poll::Ready(Ok(()));
+        };
+        self.take_batch(bytes);
+        while !bytes.is_empty() {
+            match ready!(Pin::new(&mut *writer).poll_write(cx, bytes))? {
+                0 => return Poll::Ready(Err(error::disconnected())),
+                written => drop(bytes.drain(..written)),
+            }
         }
-        for (recipient, _) in &recipients {
+        bytes.shrink_to(IDLE_CAPACITY);
+        Pin::new(writer).poll_flush(cx).map_err(RedisError::from)
+    }
+
+    /// Moves the unsent commands to `bytes`, with a `WAIT` if they need one.
+    fn take_batch(&self, bytes: &mut Vec<u8>) {
+        let mut queue = lock(&self.queue);
+        if queue.is_blocked {
+            return;
+        }
+        let mut needs_wait = false;
+        for (recipient, wait) in queue.recipients.iter().rev().take(queue.unsent) {
+            needs_wait |= wait.is_some();
             if let Recipient::Sink(sink) = recipient {
                 sink.0.on_sent();
             }
         }
-        let mut connection = self.pipeliner.connection.clone();
-        let replies = Box::pin(async move {
-            let only = pipeline.cmd_iter().next().filter(|_| pipeline.len() == 1);
-            match only {
-                // In a pipeline, the `redis` crate reports a protocol error as a disconnect, which
-                // would be retried.
-                Some(command) => connection
-                    .send_packed_command(command)
-                    .await
-                    .map(|value| vec![value]),
-                None => {
-                    connection
-                        .send_packed_commands(&pipeline, 0, pipeline.len())
-                        .await
-                }
-            }
-        });
-        let mut sent = SentBatch {
-            replies,
-            recipients,
-            ends_in_wait: wait.is_some(),
-        };
-        // The first poll hands the pipeline to the connection.
-        match sent.replies.as_mut().poll(cx) {
-            Poll::Ready(replies) => self.deliver(sent, replies),
-            Poll::Pending => self.in_flight.push_back(sent),
+        if let Some(replication) = self.replication.as_ref().filter(|_| needs_wait) {
+            queue.push(&replication.command().into(), Recipient::Wait, None);
+            queue.is_blocked = true;
+        }
+        bytes.append(&mut queue.bytes);
+        queue.bytes.shrink_to(IDLE_CAPACITY);
+        queue.unsent = 0;
+    }
+
+    /// Returns `true` if the oldest command is a query that ends in this channel.
+    fn awaits(&self, channel: Option<&Value>) -> bool {
+        let channel = channel.and_then(|name| redis::from_redis_value_ref::<String>(name).ok());
+        match (lock(&self.queue).recipients.front(), channel) {
+            (Some((Recipient::Query(_, last), _)), Some(name)) => **last == *name.as_bytes(),
+            _ => false,
         }
     }
 
-    /// Delivers a portion of the replies that have arrived. Returns `true` if there may be more.
-    fn deliver_some(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut delivered = 0;
-        while let Some(oldest) = self.in_flight.front_mut() {
-            if delivered >= PORTION && self.deferred < MAX_DEFERRALS {
-                self.deferred += 1;
-                return true;
+    /// Removes the oldest recipient whose command has been sent.
+    fn next_recipient(&self) -> Option<(Recipient, Option<WriteTest>)> {
+        let mut queue = lock(&self.queue);
+        if queue.recipients.len() == queue.unsent {
+            return None;
+        }
+        let oldest = queue.recipients.pop_front()?;
+        queue.is_blocked &= !matches!(oldest.0, Recipient::Wait);
+        if queue.recipients.is_empty() {
+            queue.recipients.shrink_to(MAX_BATCH * 8);
+        }
+        Some(oldest)
+    }
+}
+
+struct Task {
+    shared: Arc<Shared>,
+    reader: Reader,
+    decoder: Decoder,
+    listener: Option<Box<dyn Listener>>,
+    /// The reply to `ASKING`, until that of its command arrives.
+    asking: Option<Value>,
+    /// Writes whose `WAIT` has no reply yet.
+    unacknowledged: Vec<(Recipient, Value)>,
+    has_started: bool,
+    has_yielded: bool,
+}
+
+impl Task {
+    /// Completes only with an error.
+    fn run(&mut self, cx: &mut Context<'_>) -> Poll<RedisResult<Infallible>> {
+        // A full server sends its error immediately. That must become the first command's reply.
+        if !self.has_started {
+            self.shared.task.get_or_init(|| cx.waker().clone());
+            if lock(&self.shared.queue).unsent == 0 {
+                return Poll::Pending;
             }
-            let Poll::Ready(replies) = oldest.replies.as_mut().poll(cx) else {
-                break;
-            };
-            if let Some(batch) = self.in_flight.pop_front() {
-                delivered += batch.recipients.len();
-                self.deliver(batch, replies);
+            self.has_started = true;
+            self.write(cx)?;
+        }
+        let mut chunk = [MaybeUninit::uninit(); IDLE_CAPACITY];
+        let mut chunk = ReadBuf::uninit(&mut chunk);
+        while Pin::new(&mut self.reader)
+            .poll_read(cx, &mut chunk)?
+            .is_ready()
+        {
+            if chunk.filled().is_empty() {
+                return Poll::Ready(Err(error::disconnected()));
+            }
+            self.decoder.extend(chunk.filled());
+            chunk.clear();
+            while let Some(value) = self.decoder.next()? {
+                if !self.take_message(&value) {
+                    self.on_reply(value)?;
+                }
             }
         }
-        self.deferred = 0;
-        false
+        self.write(cx)?;
+        Poll::Pending
     }
 
-    fn deliver(&self, batch: SentBatch, replies: RedisResult<Vec<Value>>) {
-        let mut values = match replies {
-            Ok(values) => values.into_iter(),
-            Err(error) => {
-                // Close first, so that a caller that retries does not pick this connection again.
-                self.pipeliner.health.close();
-                return batch
-                    .recipients
-                    .into_iter()
-                    .for_each(|(recipient, _)| recipient.deliver(Err(error.clone().into())));
-            }
+    /// Passes a message to the listener. Returns `false` if the value is a reply.
+    fn take_message(&mut self, value: &Value) -> bool {
+        let is_taken = self.listener.as_mut().is_some_and(|to| to.on_value(value));
+        let Value::Push { kind, data } = value else {
+            return is_taken;
         };
-        self.pipeliner.health.note_reply();
-        let replication = self
-            .pipeliner
-            .replication
-            .as_ref()
-            .filter(|_| batch.ends_in_wait);
-        let shortfall =
-            replication.and_then(|replication| replication.note(values.next_back().as_ref()).err());
-        for (recipient, framing) in batch.recipients {
-            let asking = if framing.asking { values.next() } else { None };
-            let Some(value) = values.next() else { return };
-            recipient.deliver(match (asking, &shortfall) {
-                // If `ASKING` was rejected, the redirection is only a consequence. Report the
-                // cause.
-                (Some(Value::ServerError(cause)), _) if error::is_moved(&value) => {
-                    Err(Failure::Reply(cause.into()))
+        let is_confirmation = matches!(kind, PushKind::Subscribe | PushKind::SSubscribe);
+        !(is_confirmation && self.shared.awaits(data.first()))
+    }
+
+    fn on_reply(&mut self, value: Value) -> RedisResult<()> {
+        let (recipient, wait) = self
+            .shared
+            .next_recipient()
+            .ok_or_else(error::disconnected)?;
+        if !matches!(recipient, Recipient::Query(..)) {
+            self.shared.health.note_reply();
+        }
+        match (recipient, self.asking.take(), &self.shared.replication) {
+            (Recipient::Asking, ..) => self.asking = Some(value),
+            (Recipient::Wait, _, Some(replication)) => {
+                let enough = replication.note(&value).map_err(Failure::from);
+                for (recipient, value) in mem::take(&mut self.unacknowledged) {
+                    let result = enough.clone().and_then(|()| Ok(value.extract_error()?));
+                    recipient.deliver_result(result);
                 }
-                (_, Some(error)) if framing.wait.is_some_and(|has_written| has_written(&value)) => {
-                    Err(error.clone().into())
-                }
-                _ => value.extract_error().map_err(Failure::from),
-            });
+            }
+            // If `ASKING` was rejected, the redirection is only a consequence. Report the cause.
+            (recipient, Some(Value::ServerError(cause)), _) if error::is_moved(&value) => {
+                recipient.deliver(Err(cause.into()));
+            }
+            (recipient, _, Some(_)) if wait.is_some_and(|has_written| has_written(&value)) => {
+                self.unacknowledged.push((recipient, value));
+            }
+            (recipient, ..) => recipient.deliver(value.extract_error()),
+        }
+        Ok(())
+    }
+
+    /// Writes the queue. If several callers are active, yields once first, so that their commands
+    /// join the batch.
+    fn write(&mut self, cx: &mut Context<'_>) -> RedisResult<()> {
+        let mut queue = lock(&self.shared.queue);
+        let has_company = queue.unsent > 0 && self.shared.callers.load(Ordering::Relaxed) > 1;
+        self.has_yielded = has_company && !self.has_yielded;
+        queue.is_due = self.has_yielded;
+        drop(queue);
+        if self.has_yielded {
+            cx.waker().wake_by_ref();
+        } else {
+            // A socket that is full wakes this task later.
+            let _progress = self.shared.write(lock(&self.shared.output), cx)?;
+        }
+        Ok(())
+    }
+
+    /// Fails all commands without a reply, and all later ones.
+    fn close(&mut self, error: &RedisError) {
+        // First, so that a caller that retries does not pick this connection again.
+        self.shared.health.close();
+        lock(&self.shared.output).take();
+        let closed = Queue {
+            is_closed: true,
+            ..Queue::default()
+        };
+        let queue = mem::replace(&mut *lock(&self.shared.queue), closed);
+        let written = self.unacknowledged.drain(..).map(|(to, _)| to);
+        for recipient in written.chain(queue.recipients.into_iter().map(|(to, _)| to)) {
+            recipient.deliver(Err(error.clone()));
         }
     }
 }
 
-impl Future for Writer {
+impl Future for Task {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // A single caller has nobody to share a batch with, so there is no reason to yield.
-        if self.has_yielded || self.pipeliner.callers.load(Ordering::Relaxed) == 1 {
-            while self.has_room()
-                && let Some(batch) = self.pipeliner.pop()
-            {
-                self.write(batch, cx);
-            }
+        let Err(error) = ready!(self.run(cx));
+        self.close(&error);
+        if let Some(listener) = &mut self.listener {
+            listener.on_disconnect();
         }
-        let has_more_replies = self.deliver_some(cx);
-        let mut queue = lock(&self.pipeliner.queue);
-        let is_empty = queue.batches.is_empty();
-        queue.writer = is_empty.then(|| cx.waker().clone());
-        drop(queue);
-        self.has_yielded = has_more_replies || !is_empty && self.has_room();
-        if self.has_yielded {
-            cx.waker().wake_by_ref();
-        }
-        Poll::Pending
+        Poll::Ready(())
     }
 }
 
-impl Drop for Writer {
+impl Drop for Task {
     fn drop(&mut self) {
-        self.pipeliner.health.close();
-        let mut queue = lock(&self.pipeliner.queue);
-        queue.is_closed = true;
-        queue.writer = None;
-        let unsent = std::mem::take(&mut queue.batches);
-        // Unlock first: dropping a recipient runs the caller's code.
-        drop(queue);
-        drop(unsent);
+        self.close(&error::disconnected());
     }
 }

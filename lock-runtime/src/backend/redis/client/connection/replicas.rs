@@ -15,10 +15,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value};
 use tokio::time::Instant;
 
+use super::pipeline::Pipeliner;
+use crate::backend::redis::client::config::SERVER_TICK;
+use crate::backend::redis::client::encoded::command;
 use crate::backend::redis::client::error::{self, ErrorClass};
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::util::{lock, millis_ceil};
@@ -27,8 +29,6 @@ pub(crate) const CONNECTIONS: usize = 4;
 const FAILURE_THRESHOLD: u32 = 3;
 /// The circuit breaker closes again after this long without a failure.
 const RESET_AFTER: Duration = Duration::from_secs(1);
-/// How often a server checks the timeouts of blocked clients.
-pub(crate) const SERVER_TICK: Duration = Duration::from_millis(100);
 
 /// Selects a node's connection. Without `.replicas(n)`, all lanes share one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,17 +78,8 @@ impl Replication {
     }
 
     /// Fails if the server or the ACL does not allow `WAIT`.
-    pub(crate) async fn check(
-        &self,
-        connection: &mut MultiplexedConnection,
-    ) -> Result<(), StoreError> {
-        let mut wait = redis::cmd("WAIT");
-        wait.arg(0).arg(1);
-        let reply = connection
-            .send_packed_command(&wait)
-            .await
-            .and_then(Value::extract_error);
-        match reply {
+    pub(crate) async fn check(&self, connection: &Pipeliner) -> Result<(), StoreError> {
+        match connection.query(command(&["WAIT", "0", "1"])).await {
             Ok(Value::Int(_)) => Ok(()),
             Ok(other) => Err(error::unexpected(&other)),
             Err(error) if error.code().is_none() => Err(error::failed(&error)),
@@ -128,9 +119,9 @@ impl Replication {
     }
 
     /// Records the reply to `WAIT`. Returns an error if too few replicas acknowledged.
-    pub(crate) fn note(&self, reply: Option<&Value>) -> Result<(), StoreError> {
+    pub(crate) fn note(&self, reply: &Value) -> Result<(), StoreError> {
         let got = match reply {
-            Some(Value::Int(got)) => u32::try_from(*got).unwrap_or(0),
+            Value::Int(got) => u32::try_from(*got).unwrap_or(0),
             _ => 0,
         };
         if got >= self.wanted {
@@ -138,7 +129,7 @@ impl Replication {
             return Ok(());
         }
         // A demoted server rejects `WAIT`, which says nothing about the new primary's replicas.
-        if !matches!(reply, Some(Value::ServerError(_))) {
+        if !matches!(reply, Value::ServerError(_)) {
             self.failures.fetch_add(1, Ordering::AcqRel);
             *lock(&self.failed_at) = Some(Instant::now());
         }
@@ -166,7 +157,7 @@ mod tests {
                 .count()
         };
         for expected in [2, 2, 1, 1] {
-            replication.note(Some(&Value::Int(0))).unwrap_err();
+            replication.note(&Value::Int(0)).unwrap_err();
             assert_eq!(admitted(), expected);
         }
         // The breaker resets one second after the longest possible trial.

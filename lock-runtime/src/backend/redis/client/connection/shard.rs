@@ -6,28 +6,29 @@
 //!
 //! # Why this needs a dedicated connection
 //!
-//! When a slot moves, its node sends an unsolicited `sunsubscribe`. The `redis` crate takes that
-//! for the reply to the oldest request, so every later request gets the previous one's reply, and a
-//! rejected `SET` could read `OK`. **A connection that carries other commands must never send
-//! `SSUBSCRIBE`.**
+//! Subscriptions must be bounded, and closing their connection is the only reliable way to end
+//! them. An ACL that allows `SSUBSCRIBE` need not allow `SUNSUBSCRIBE`. A node also sends an
+//! unsolicited `sunsubscribe` when a slot moves, which cannot be told from the reply to that command.
 //!
 //! So a message on a shard channel is not ordered with the replies to commands.
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use redis::aio::{MultiplexedConnection, SendError};
-use redis::{AsyncConnectionConfig, ConnectionAddr, ProtocolVersion, PushInfo, PushKind};
+use futures_util::future::BoxFuture;
+use redis::ConnectionAddr;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::handshake::node_id;
+use super::login::{self, Greeting};
+use super::pipeline::{Pipeliner, Setup};
+use super::tracking::{Pushes, Tracking};
 use crate::backend::redis::client::config::ConnectConfig;
-use crate::backend::redis::client::connection::tracking::Tracking;
+use crate::backend::redis::client::encoded::command;
 
 /// At this many subscriptions, the connection is replaced by an empty one.
 const MAX_SUBSCRIPTIONS: usize = 1024;
@@ -38,24 +39,21 @@ const PAUSE: Duration = Duration::from_secs(10);
 pub(crate) struct ShardListener {
     pub(crate) options: Arc<ConnectConfig>,
     pub(crate) address: ConnectionAddr,
-    pub(crate) config: AsyncConnectionConfig,
     /// Belongs to the connection that carries their commands.
     pub(crate) tracking: Arc<Tracking>,
 }
 
 struct Subscriptions {
-    connection: MultiplexedConnection,
+    connection: Pipeliner,
     keys: HashSet<Arc<str>>,
-    /// The server has ended some or all of the subscriptions.
-    ended: Arc<AtomicBool>,
 }
 
 impl ShardListener {
-    /// Starts the task, which connects when the first caller waits.
-    pub(crate) fn spawn(self, runtime: &Handle) -> AbortHandle {
+    /// Returns the task, which connects when the first caller waits.
+    pub(crate) fn start(self) -> BoxFuture<'static, ()> {
         let (sender, mut keys) = mpsc::channel(MAX_SUBSCRIPTIONS);
         self.tracking.shard_keys.set(sender).ok();
-        let task = async move {
+        Box::pin(async move {
             let mut open = None;
             while let Some(key) = keys.recv().await {
                 open = timeout(self.options.connect_timeout(), self.subscribe(open, key))
@@ -68,13 +66,15 @@ impl ShardListener {
                     while keys.try_recv().is_ok() {}
                 }
             }
-        };
-        runtime.spawn(task.boxed()).abort_handle()
+        })
     }
 
     async fn subscribe(&self, open: Option<Subscriptions>, key: Arc<str>) -> Option<Subscriptions> {
+        let has_gaps = self.tracking.has_lost_shard.swap(false, Ordering::AcqRel);
         let open = open.filter(|open| {
-            !open.ended.load(Ordering::Acquire) && open.keys.len() != MAX_SUBSCRIPTIONS
+            !has_gaps
+                && open.connection.health().is_usable()
+                && open.keys.len() != MAX_SUBSCRIPTIONS
         });
         let mut open = match open {
             Some(open) => open,
@@ -85,48 +85,32 @@ impl ShardListener {
                 .options
                 .subscriber()?
                 .shard_channel(&Handle::current(), &key);
-            redis::cmd("SSUBSCRIBE")
-                .arg(channel)
-                .exec_async(&mut open.connection)
-                .await
-                .ok()?;
+            let subscribe = command(&["SSUBSCRIBE", &channel]);
+            open.connection.query(subscribe).await.ok()?;
         }
         Some(open)
     }
 
     async fn connect(&self) -> Option<Subscriptions> {
-        let ended = Arc::<AtomicBool>::default();
-        let options = Arc::clone(&self.options);
-        let tracking = Arc::clone(&self.tracking);
-        let ends = Arc::clone(&ended);
-        let config = self.config.clone().set_push_sender(move |push: PushInfo| {
-            match push.kind {
-                PushKind::SMessage => drop(tracking.read(&options, &push.data)),
-                PushKind::SUnsubscribe | PushKind::Disconnection => {
-                    ends.store(true, Ordering::Release);
-                }
-                _ => {}
-            }
-            Ok::<(), SendError>(())
-        });
-        let (client, _) = self
-            .options
-            .client(&self.address, Some(ProtocolVersion::RESP3))
-            .await
-            .ok()?;
-        let mut connection = self.options.dial(client, config).await.ok()?;
+        let pushes = Pushes {
+            tracking: Arc::clone(&self.tracking),
+            options: Arc::clone(&self.options),
+            observer: None,
+            is_established: false,
+        };
+        let setup = Setup {
+            listener: Some(Box::new(pushes)),
+            ..Setup::default()
+        };
+        let open = login::open(&self.address, &self.options, Greeting::Resp3, setup);
+        let (connection, _) = open.await.ok()?;
         // The address may lead to a replica by now. A subscriber there is not counted, and would
         // receive messages that the publisher takes for undelivered.
-        let node: String = redis::cmd("CLUSTER")
-            .arg("MYID")
-            .query_async(&mut connection)
-            .await
-            .ok()?;
+        let node: String = redis::from_redis_value(connection.query(node_id()).await.ok()?).ok()?;
         let is_same_node = node == self.tracking.node.get()?.trim_end();
         is_same_node.then(|| Subscriptions {
             connection,
             keys: HashSet::new(),
-            ended,
         })
     }
 }

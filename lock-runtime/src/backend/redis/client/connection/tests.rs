@@ -2,21 +2,23 @@ use std::sync::Mutex;
 
 use redis::aio::ConnectionLike;
 use redis::{Pipeline, RedisFuture};
-use tokio::runtime::Handle;
 
 use super::handshake::{Expected, ServerState};
+use super::login::Greeting;
+use super::pipeline::Setup;
 use super::*;
 use crate::backend::redis::LockHooks;
 use crate::backend::redis::background_release::BackgroundReleases;
 use crate::backend::redis::client::connection::handshake::Handshake;
 use crate::backend::redis::client::connection::replicas::Replication;
 use crate::backend::redis::client::hooks::ServerObserver as _;
-use crate::backend::redis::client::router::slots::Slot;
+use crate::backend::redis::client::slots::Slot;
 use crate::backend::redis::client::timeout::Deadline;
 use crate::backend::redis::renewal::renew_external;
 use crate::backend::redis::replay::ReleaseLog;
 use crate::backend::redis::tests::{error, options, server, target, willing_server};
 use crate::backend::{BackgroundOutcome, InDoubt, SentRequest as _, Settled};
+use crate::types::error::StoreError;
 use crate::types::util::lock;
 
 const WAIT: Framing = Framing {
@@ -31,7 +33,7 @@ async fn open(address: &ConnectionAddr, expected: Expected, replicas: Option<u32
     let options = Arc::new(options(60_000, 60_000, None).with_hooks(Arc::<LockHooks>::default()));
     let server = ServerState::new(&options);
     let handshake = Arc::new(Handshake::new(options, expected, replication, server));
-    handshake.open(address, &Handle::current()).await.unwrap()
+    handshake.open(address).await.unwrap()
 }
 
 async fn connection(replicas: Option<u32>) -> Connection {
@@ -45,8 +47,20 @@ fn due() -> Due {
     }
 }
 
-fn say(reply: &str) -> Cmd {
-    redis::cmd("SAY").arg(reply).clone()
+fn say(reply: &str) -> Encoded<'static> {
+    command(&["SAY", reply]).into()
+}
+
+/// A restricted proxy without a password gets no greeting.
+#[tokio::test]
+async fn command_is_written_after_an_empty_greeting() {
+    let (address, options) = (willing_server().await, options(60_000, 60_000, None));
+    let opened = login::open(&address, &options, Greeting::Restricted, Setup::default()).await;
+    let (connection, _) = opened.map_err(StoreError::from).unwrap();
+    tokio::task::yield_now().await;
+    let reply = connection.query(command(&["SAY", ":7"]));
+    let reply = tokio::time::timeout(Duration::from_secs(20), reply).await;
+    assert_eq!(reply, Ok(Ok(Value::Int(7))));
 }
 
 /// An external connection of an unknown type that gives this reply to every command. It rejects a
@@ -171,7 +185,7 @@ async fn background_release_reports_its_reply() {
         .as_owned()
         .unwrap()
         .pipeliner
-        .send_in_background(say(":1"), release);
+        .send_in_background(&say(":1"), release);
     assert!(matches!(
         outcomes.recv().await,
         Some(BackgroundOutcome::Done)
@@ -230,13 +244,44 @@ async fn split_renewal_pipelines_get_three_quarters_of_the_time() {
 #[tokio::test]
 async fn tasks_end_with_their_connection() {
     let connection = connection(None).await;
-    let ConnectionKind::Owned(own) = &*connection.0 else {
-        panic!()
-    };
-    let pipeliner = Arc::downgrade(&own.pipeliner);
+    let health = Arc::downgrade(connection.health().unwrap());
     drop(connection);
     tokio::spawn(async {}).await.unwrap();
-    assert_eq!(pipeliner.strong_count(), 0);
+    assert_eq!(health.strong_count(), 0);
+}
+
+/// Otherwise each later command would get the reply to the one before it.
+#[tokio::test]
+async fn reply_without_a_command_closes_the_connection() {
+    let connection = connection(None).await;
+    let send = |reply| connection.send(say(reply), Framing::default(), &Unlogged, due());
+    assert!(matches!(send(":7\r\n+OK").await, Ok(Value::Int(7))));
+    connection.health().unwrap().closed().await;
+    assert!(matches!(send(":8").await, Err(Failure::Closed(_))));
+}
+
+#[tokio::test]
+async fn only_the_confirmation_of_the_last_channel_is_a_reply() {
+    let connection = connection(None).await;
+    let push = |kind: &str, channel| format!(">3\r\n+{kind}\r\n$1\r\n{channel}\r\n:1\r\n");
+    let pushes = push("subscribe", "a") + &push("sunsubscribe", "b") + &push("message", "b");
+    let reply = format!("{pushes}:7");
+    let reply = connection.send(say(&reply), Framing::default(), &Unlogged, due());
+    assert!(matches!(reply.await, Ok(Value::Int(7))));
+
+    let replies = pushes + push("subscribe", "b").trim_end();
+    let address = server(move |command| match command {
+        "SUBSCRIBE a b" => replies.clone(),
+        _ => ":7".to_owned(),
+    });
+    let connection = open(&address.await, Expected::Standalone, None).await;
+    let commands = vec![command(&["SUBSCRIBE", "a", "b"]), command(&["GET", "b"])];
+    let pipeliner = &connection.as_owned().unwrap().pipeliner;
+    let replies = pipeliner.query_all(commands).await.unwrap();
+    let [Ok(Value::Push { data, .. }), Ok(Value::Int(7))] = &replies[..] else {
+        panic!("{replies:?}");
+    };
+    assert_eq!(data[0], Value::BulkString(b"b".to_vec()));
 }
 
 #[tokio::test]

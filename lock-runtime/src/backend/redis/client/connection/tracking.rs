@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use redis::aio::{AsyncPushSender, SendError};
-use redis::{PushInfo, PushKind, Value};
+use redis::{PushKind, Value};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::time::{Instant, sleep_until};
 
+use super::pipeline::Listener;
 use crate::backend::redis::client::config::ConnectConfig;
 use crate::backend::redis::client::hooks::ServerObserver;
 use crate::types::signal::KeyChangeSignal;
@@ -34,11 +34,15 @@ pub(crate) struct Tracking {
     next_id: AtomicU64,
     /// Whether the server accepted `CLIENT TRACKING`. Unset until it has been requested.
     pub(crate) accepted: OnceCell<bool>,
+    /// Whether the server accepted the channels of the subscriber. Unset after a temporary error.
+    pub(crate) subscribed: OnceLock<bool>,
     /// The prefix of this server's messages: its id in a Cluster, otherwise empty. Unset if
     /// unknown.
     pub(crate) node: OnceLock<String>,
     /// In a Cluster, passes the keys that callers wait for to the [shard listener](super::shard).
     pub(crate) shard_keys: OnceLock<mpsc::Sender<Arc<str>>>,
+    /// The node has ended a subscription of the shard listener, because its slot has moved.
+    pub(crate) has_lost_shard: AtomicBool,
 }
 
 impl Tracking {
@@ -67,7 +71,7 @@ impl Tracking {
     }
 
     /// Passes a message to the subscriber, unless it was published by another node.
-    pub(crate) fn read(&self, options: &ConnectConfig, message: &[Value]) -> Option<()> {
+    fn read(&self, options: &ConnectConfig, message: &[Value]) -> Option<()> {
         let [_, Value::BulkString(message)] = message else {
             return None;
         };
@@ -162,16 +166,20 @@ impl Drop for Watcher {
 /// Receives the push messages of a connection.
 pub(crate) struct Pushes {
     pub(crate) tracking: Arc<Tracking>,
-    /// Set on a disconnection, which takes the connection out of service.
-    pub(crate) ended: Arc<AtomicBool>,
     pub(crate) options: Arc<ConnectConfig>,
     pub(crate) observer: Option<Arc<dyn ServerObserver>>,
+    /// The server has accepted a command. The observer is not told of failed attempts to connect.
+    pub(crate) is_established: bool,
 }
 
-impl AsyncPushSender for Pushes {
-    fn send(&self, push: PushInfo) -> Result<(), SendError> {
-        match push.kind {
-            PushKind::Invalidate => match push.data.first() {
+impl Listener for Pushes {
+    fn on_value(&mut self, value: &Value) -> bool {
+        let Value::Push { kind, data } = value else {
+            self.is_established |= !matches!(value, Value::ServerError(_));
+            return false;
+        };
+        match kind {
+            PushKind::Invalidate => match data.first() {
                 Some(Value::Array(keys)) => {
                     for key in keys {
                         if let Value::BulkString(key) = key
@@ -184,17 +192,17 @@ impl AsyncPushSender for Pushes {
                 // `FLUSHALL` and `FLUSHDB` name no keys.
                 _ => self.tracking.notify_all(),
             },
-            PushKind::Disconnection => {
-                self.ended.store(true, Ordering::Release);
-                self.tracking.notify_all();
-                if let Some(observer) = &self.observer {
-                    observer.on_disconnect();
-                }
-            }
-            PushKind::Message => drop(self.tracking.read(&self.options, &push.data)),
+            PushKind::Message | PushKind::SMessage => drop(self.tracking.read(&self.options, data)),
+            PushKind::SUnsubscribe => self.tracking.has_lost_shard.store(true, Ordering::Release),
             _ => {}
         }
-        Ok(())
+        true
+    }
+
+    fn on_disconnect(&mut self) {
+        if let Some(observer) = self.observer.as_ref().filter(|_| self.is_established) {
+            observer.on_disconnect();
+        }
     }
 }
 

@@ -4,7 +4,6 @@ pub(crate) mod cluster;
 mod epochs;
 pub(crate) mod node;
 pub(crate) mod sentinel;
-pub(crate) mod slots;
 pub(crate) mod spare;
 
 use std::pin::pin;
@@ -17,7 +16,6 @@ use redis::RedisError;
 use tokio::runtime::Handle;
 
 use self::cluster::Cluster;
-use self::slots::{Slot, hash_slot};
 use super::config::ConnectConfig;
 use super::connection::Connection;
 use super::connection::external::External;
@@ -26,6 +24,7 @@ use super::connection::replicas::Lane;
 use super::error::{self, ErrorClass};
 use super::hooks::ServerObserver;
 use super::router::node::Node;
+use super::slots::{Slot, hash_slot};
 use super::timeout::{Deadline, await_until};
 use crate::types::error::{StoreError, needs_runtime};
 use crate::types::topology::{ServerRole, Topology, TopologyKind};

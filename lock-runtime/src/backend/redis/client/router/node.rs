@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cluster::Cluster;
 use super::sentinel::{Confirmed, Sentinels};
-use super::slots::Slot;
 use super::spare::{ConnectIntervals, SpareBudget, Supervisor};
 use crate::backend::redis::client::config::ConnectConfig;
 use crate::backend::redis::client::connection::Connection;
@@ -30,6 +29,7 @@ use crate::backend::redis::client::connection::health::Priority;
 use crate::backend::redis::client::connection::replicas::{self, Lane, Replication};
 use crate::backend::redis::client::hooks::ServerObserver;
 use crate::backend::redis::client::router::Route;
+use crate::backend::redis::client::slots::Slot;
 use crate::backend::redis::client::timeout::{Deadline, await_until};
 use crate::types::error::{StoreError, StoreErrorKind, not_connected};
 use crate::types::topology::{Server, ServerRole};
@@ -50,16 +50,12 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    pub(super) async fn open(
-        &self,
-        handshake: &Arc<Handshake>,
-        runtime: &Handle,
-    ) -> Result<Connection, StoreError> {
+    pub(super) async fn open(&self, handshake: &Arc<Handshake>) -> Result<Connection, StoreError> {
         match self {
             Self::At(address) | Self::InCluster(address, _) => {
-                handshake.open(address, runtime).boxed().await
+                handshake.open(address).boxed().await
             }
-            Self::Watched(sentinels) => sentinels.open_primary(handshake, runtime).boxed().await,
+            Self::Watched(sentinels) => sentinels.open_primary(handshake).boxed().await,
         }
     }
 }
@@ -316,7 +312,7 @@ impl Node {
         }
         // Spawned, so that a slow connect still succeeds for the next caller after this one has
         // timed out.
-        let task = runtime.clone().spawn(async move {
+        let task = runtime.spawn(async move {
             let _guard = guard;
             if let Some((began, _)) =
                 failure.filter(|(_, error)| error.kind() == StoreErrorKind::Refused)
@@ -327,7 +323,7 @@ impl Node {
                 return Ok(connection);
             }
             let began = Instant::now();
-            let result = self.open(key, &runtime).await;
+            let result = self.open(key).await;
             match &result {
                 Ok(connection) => self.install(key, connection),
                 Err(error) => {
@@ -341,7 +337,7 @@ impl Node {
     }
 
     /// Opens a connection. An attempt without a reply stays open until the next one is due.
-    async fn open(&self, key: ConnectionKey, runtime: &Handle) -> Result<Connection, StoreError> {
+    async fn open(&self, key: ConnectionKey) -> Result<Connection, StoreError> {
         let deadline = Deadline::start(self.options().connect_timeout());
         let lifetime = self.entries.with(key, |entry| {
             entry.connecting_since.get_or_insert_with(Instant::now);
@@ -352,7 +348,7 @@ impl Node {
             while self.spares.has_attempt() {
                 sleep(RECONNECT_PAUSE).await;
             }
-            self.endpoint.open(&self.lanes[key.1], runtime).await
+            self.endpoint.open(&self.lanes[key.1]).await
         };
         let Ok(result) = timeout(lifetime.unwrap_or_default().max(deadline.timeout()), open).await
         else {
@@ -392,7 +388,7 @@ impl Node {
             budget: Arc::clone(&self.spares),
             health: Arc::clone(health),
         };
-        health.runtime.spawn(supervisor.run());
+        health.spawn(supervisor.run());
     }
 
     /// Returns the existing connection to a Sentinel primary, unless the Sentinels now name another

@@ -18,20 +18,21 @@ use futures_util::FutureExt as _;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, join, join_all, select};
 use futures_util::stream::FuturesUnordered;
-use redis::aio::{PubSubSink, PubSubStream};
-use redis::{AsyncConnectionConfig, ConnectionAddr, RedisError, Value};
-use tokio::runtime::Handle;
-use tokio::sync::watch;
+use redis::{ConnectionAddr, RedisError, Value};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::epochs::Views;
-use super::slots::Slot;
 use crate::backend::redis::client::config::address::{LETTUCE_HINT, NOT_TLS_HINT};
-use crate::backend::redis::client::config::dns::Resolver;
 use crate::backend::redis::client::config::{ConnectConfig, is_wrong_password, tls_hint};
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::connection::handshake::Handshake;
+use crate::backend::redis::client::connection::login::{self, Greeting};
+use crate::backend::redis::client::connection::pipeline::{Listener, Pipeliner, Setup};
+use crate::backend::redis::client::encoded::command;
+use crate::backend::redis::client::error::Failure;
 use crate::backend::redis::client::router::node::Node;
+use crate::backend::redis::client::slots::Slot;
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::topology::{Server, ServerRole};
 use crate::types::util::Backoff;
@@ -60,7 +61,6 @@ pub(crate) struct Sentinels {
     name: String,
     /// The settings for connections to Sentinels.
     options: ConnectConfig,
-    resolver: Resolver,
     /// The settings for connections to data servers.
     data: Arc<ConnectConfig>,
     views: watch::Sender<Views>,
@@ -99,7 +99,6 @@ impl Sentinels {
             sentinels: sentinels.collect(),
             name,
             options,
-            resolver: Resolver::default(),
             data,
             views,
             changes: AtomicUsize::new(0),
@@ -170,7 +169,6 @@ impl Sentinels {
     pub(crate) async fn open_primary(
         &self,
         handshake: &Arc<Handshake>,
-        runtime: &Handle,
     ) -> Result<Connection, StoreError> {
         let began = Instant::now();
         // Distant Sentinels may need the connect timeout to reply. A search that keeps failing ends
@@ -199,12 +197,7 @@ impl Sentinels {
             for candidate in candidates {
                 // Abandons the attempt if the primary changes, because the old one may be
                 // unresponsive.
-                match select(
-                    handshake.open(&candidate, runtime).boxed(),
-                    pin!(views.changed()),
-                )
-                .await
-                {
+                match select(handshake.open(&candidate).boxed(), pin!(views.changed())).await {
                     Either::Left((Ok(connection), _)) if self.confirm(&connection).is_some() => {
                         return Ok(connection);
                     }
@@ -312,26 +305,20 @@ impl Sentinels {
                 )
         };
         let queries = async {
-            let (client, _) = self.options.client(sentinel, None).await?;
-            // The whole exchange has one timeout, below.
-            let config = AsyncConnectionConfig::new()
-                .set_connection_timeout(None)
-                .set_response_timeout(None)
-                .set_dns_resolver(self.resolver.clone());
-            let connection = self.options.dial(client, config).await;
-            let mut connection = connection.map_err(broken)?;
-            let mut pipeline = redis::pipe();
+            let open = login::open(sentinel, &self.options, Greeting::Resp2, Setup::default());
+            let (connection, _) = open.await.map_err(|failure| match failure {
+                Failure::Reply(error) | Failure::Closed(error) => broken(error),
+                Failure::Store(error) => error,
+            })?;
             // The epoch is read first, because an address that is newer than its epoch is harmless.
-            pipeline.cmd("SENTINEL").arg("MASTER").arg(&self.name);
-            pipeline
-                .cmd("SENTINEL")
-                .arg("GET-MASTER-ADDR-BY-NAME")
-                .arg(&self.name);
-            let replies = connection.send_packed_commands(&pipeline, 0, 2).await;
-            let mut replies = replies.map_err(broken)?.into_iter();
+            let queries = ["MASTER", "GET-MASTER-ADDR-BY-NAME"]
+                .map(|name| command(&["SENTINEL", name, &self.name]));
+            let mut replies = connection.query_all(queries.into()).await.map_err(broken)?;
+            let address = replies.pop().unwrap_or(Ok(Value::Nil));
             // The ACL may deny `SENTINEL MASTER`.
-            let epoch = replies.next().and_then(|primary| parse_epoch(&primary));
-            let address = replies.next().unwrap_or(Value::Nil).extract_error();
+            let epoch = replies
+                .pop()
+                .and_then(|primary| parse_epoch(&primary.ok()?));
             match address.and_then(|address| Ok(redis::from_redis_value(address)?)) {
                 Ok(Some((host, port))) => {
                     self.observe(index, host, port, epoch);
@@ -396,39 +383,49 @@ impl Sentinels {
     /// Listens to one Sentinel until the connection fails or stalls.
     async fn listen_to(&self, index: usize) {
         let within = self.options.connect_timeout();
-        let Ok(Some((mut sink, mut events))) = timeout(within, self.subscribe(index)).await else {
+        let Ok(Some((connection, mut events))) = timeout(within, self.subscribe(index)).await
+        else {
             return;
         };
         let _subscribed = Subscribed::begin(&self.sentinels[index].is_subscribed);
         loop {
             // Catches up on failovers from before the subscription.
             self.query(index).boxed().await.ok();
-            match timeout(PROBE_INTERVAL, events.next()).await {
+            match timeout(PROBE_INTERVAL, events.recv()).await {
                 Ok(Some(event)) => {
-                    let payload: String = event.get_payload().unwrap_or_default();
-                    if let Some((host, port)) = self.new_primary(&payload) {
+                    if let Some((host, port)) = self.new_primary(&event) {
                         self.observe(index, host, port, None);
                     }
                 }
                 // Subscribing again serves as a keep-alive.
-                Err(_) if matches!(timeout(within, sink.subscribe(SWITCHED)).await, Ok(Ok(()))) => {
+                Err(_) => {
+                    let probe = connection.query(command(&["SUBSCRIBE", SWITCHED]));
+                    if !matches!(timeout(within, probe).await, Ok(Ok(_))) {
+                        return;
+                    }
                 }
-                Ok(None) | Err(_) => return,
+                Ok(None) => return,
             }
         }
     }
 
-    async fn subscribe(&self, index: usize) -> Option<(PubSubSink, PubSubStream)> {
-        let (client, _) = self
-            .options
-            .client(&self.sentinels[index].address, None)
-            .await
-            .ok()?;
-        let (mut sink, events) = client.get_async_pubsub().await.ok()?.split();
-        sink.subscribe(SWITCHED).await.ok()?;
+    async fn subscribe(
+        &self,
+        index: usize,
+    ) -> Option<(Pipeliner, mpsc::UnboundedReceiver<String>)> {
+        let (sender, events) = mpsc::unbounded_channel();
+        let address = &self.sentinels[index].address;
+        let setup = Setup {
+            listener: Some(Box::new(Events(sender))),
+            ..Setup::default()
+        };
+        let open = login::open(address, &self.options, Greeting::Resp2, setup);
+        let (connection, _) = open.await.ok()?;
+        let subscribe = |channel| connection.query(command(&["SUBSCRIBE", channel]));
+        subscribe(SWITCHED).await.ok()?;
         // The ACL may deny this channel. The failover is then reported a little later.
-        sink.subscribe(PROMOTED).await.ok();
-        Some((sink, events))
+        subscribe(PROMOTED).await.ok();
+        Some((connection, events))
     }
 
     /// Parses `NAME old-host old-port new-host new-port`.
@@ -437,6 +434,23 @@ impl Sentinels {
         let mut words = rest.split(' ').skip(2);
         let host = words.next()?.to_owned();
         Some((host, words.next()?.parse().ok()?))
+    }
+}
+
+/// Passes on the text of each event. In RESP2, an event is an array like a reply.
+struct Events(mpsc::UnboundedSender<String>);
+
+impl Listener for Events {
+    fn on_value(&mut self, value: &Value) -> bool {
+        let Some([Value::BulkString(kind), _, event]) = value.as_sequence() else {
+            return false;
+        };
+        if kind == b"message" {
+            self.0
+                .send(redis::from_redis_value_ref(event).unwrap_or_default())
+                .ok();
+        }
+        kind == b"message"
     }
 }
 

@@ -21,7 +21,7 @@ use super::node::{ConnectionKey, Endpoint, Node};
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::connection::handshake::Handshake;
 use crate::backend::redis::client::connection::health::Health;
-use crate::backend::redis::client::timeout::Deadline;
+use crate::backend::redis::client::timeout::Urgency;
 use crate::types::util::{Backoff, Jitter, lock};
 use futures_util::future::BoxFuture;
 
@@ -43,34 +43,15 @@ impl ConnectIntervals {
     pub(super) fn next(&mut self, urgency: &Urgency) -> Duration {
         Jitter::random()
             .shorten(self.0.pause())
-            .min(urgency.longest_interval())
+            .min(longest_interval(urgency))
     }
 }
 
-/// Shortens the intervals while a server has leases that would otherwise end before the next
-/// attempt.
-#[derive(Default)]
-pub(crate) struct Urgency(Mutex<Option<Deadline>>);
-
-impl Urgency {
-    /// Records the deadline of a renewal, which is the end of its lease.
-    pub(crate) fn note_renewal(&self, deadline: Deadline) {
-        let mut shortest = lock(&self.0);
-        if shortest.is_none_or(|other| {
-            deadline.timeout() <= other.timeout() || other.at() <= Instant::now()
-        }) {
-            *shortest = Some(deadline);
-        }
-    }
-
-    /// A renewal is sent with two thirds of the ttl left, and must survive an outage of half the
-    /// ttl. That leaves a quarter of its time to reconnect.
-    fn longest_interval(&self) -> Duration {
-        let shortest = lock(&self.0).filter(|deadline| Instant::now() < deadline.at());
-        shortest.map_or(LONGEST_INTERVAL, |deadline| {
-            (deadline.timeout() / 4).max(FIRST_INTERVAL / 2)
-        })
-    }
+/// A renewal is sent with two thirds of the ttl left, and must survive an outage of half the ttl.
+/// That leaves a quarter of its time to reconnect.
+fn longest_interval(urgency: &Urgency) -> Duration {
+    let interval = |time: Duration| (time / 4).max(FIRST_INTERVAL / 2);
+    urgency.shortest().map_or(LONGEST_INTERVAL, interval)
 }
 
 /// Limits the spare connections of one server, across all runtimes. It is not a lock, which a
@@ -178,21 +159,16 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Runs until the connection is closed.
+    /// The future's type is erased, because it is recursive: a spare connection gets a supervisor
+    /// too.
     pub(super) fn run(self) -> BoxFuture<'static, ()> {
-        // The type is erased because it is recursive: a spare connection gets a supervisor too.
-        Box::pin(async move { self.supervise().await })
-    }
-
-    async fn supervise(&self) {
-        let supervise = async {
+        Box::pin(async move {
             loop {
                 self.health.silence_started().await;
                 // Boxed, so that an idle connection does not hold the state of a handshake.
                 select(pin!(self.health.silence_ended()), Box::pin(self.replace())).await;
             }
-        };
-        select(pin!(self.health.closed()), pin!(supervise)).await;
+        })
     }
 
     /// Closes the connection as soon as its requests have somewhere else to go.
@@ -215,7 +191,7 @@ impl Supervisor {
                     &self.handshake.server.urgency,
                 )
                 .await;
-            let open = self.endpoint.open(&self.handshake, &self.health.runtime);
+            let open = self.endpoint.open(&self.handshake);
             if let Ok(Ok(spare)) = timeout_at(attempt.ends_at, open).await {
                 break spare;
             }
@@ -252,6 +228,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::backend::redis::client::timeout::Deadline;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -291,10 +268,10 @@ mod tests {
         let urgency = Urgency::default();
         for (seconds, longest) in [(60, 15), (8, 2), (60, 2), (2, 1)] {
             urgency.note_renewal(Deadline::start(SECOND * seconds));
-            assert_eq!(urgency.longest_interval(), SECOND * longest);
+            assert_eq!(longest_interval(&urgency), SECOND * longest);
         }
         sleep(SECOND * 2).await;
-        assert_eq!(urgency.longest_interval(), LONGEST_INTERVAL);
+        assert_eq!(longest_interval(&urgency), LONGEST_INTERVAL);
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use redis::Value;
 
 use crate::backend::redis::client::router::node::Node;
-use crate::backend::redis::client::router::slots::{SLOTS, Slot};
+use crate::backend::redis::client::slots::{SLOTS, Slot};
 
 /// A host and port as the Cluster announces them. An empty host means the node that replied.
 pub(crate) type Announced = (String, u16);

@@ -6,22 +6,27 @@
 //! Nodes are queried at short intervals without waiting for earlier ones, and the first reply wins.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, Shared};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use redis::ConnectionAddr;
+use redis::{ConnectionAddr, Value};
 use tokio::runtime::{Handle, Id};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::map::{Range, parse_slots};
-use crate::backend::redis::client::execute::Client;
-use crate::backend::redis::client::router::Router;
+use crate::backend::redis::client::connection::Waited;
+use crate::backend::redis::client::connection::replicas::Lane;
+use crate::backend::redis::client::encoded::command;
+use crate::backend::redis::client::error::Failure;
 use crate::backend::redis::client::router::node::Node;
+use crate::backend::redis::client::router::{Retry, Route, Router};
+use crate::backend::redis::client::slots::Slot;
 use crate::backend::redis::client::timeout::Deadline;
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
 use crate::types::util::lock;
 use futures_util::future::BoxFuture;
 
@@ -114,20 +119,42 @@ async fn query_node(
     node: Arc<Node>,
     deadline: Deadline,
 ) -> Result<(Arc<Node>, Vec<Range>), StoreError> {
-    let client = Client {
-        router: Router::Single(Arc::clone(&node)),
-        response_timeout: deadline.timeout(),
-    };
-    let reply = client
-        .query(redis::cmd("CLUSTER").arg("SLOTS"), deadline)
+    let reply = query_slots(&node, deadline)
         .await
         .map_err(|error| error.at(node.name()))?;
-    match parse_slots(&reply.value).filter(|ranges| !ranges.is_empty()) {
+    match parse_slots(&reply).filter(|ranges| !ranges.is_empty()) {
         Some(ranges) => Ok((node, ranges)),
         None => Err(StoreError::new(
             StoreErrorKind::Connection,
             "the node reports no assigned slots",
         )
         .at(node.name())),
+    }
+}
+
+/// Sends `CLUSTER SLOTS`, and repeats it once if the connection closes or is replaced.
+async fn query_slots(node: &Arc<Node>, mut deadline: Deadline) -> Result<Value, StoreError> {
+    let (mut route, router) = (
+        Route::to(Slot(0), Lane::Plain),
+        Router::Single(Arc::clone(node)),
+    );
+    let mut is_resent = false;
+    loop {
+        let connection = node.connection(&route, deadline, &needs_runtime()?).await?;
+        deadline = deadline.with_time_to_reply(deadline.timeout());
+        let reply = pin!(connection.send_unlogged(command(&["CLUSTER", "SLOTS"]), deadline.at()));
+        let waited = connection.wait(reply, Instant::now(), deadline.timeout(), deadline.at());
+        match waited.await {
+            Waited::Done(Err(Failure::Reply(error)))
+                if matches!(
+                    router.on_error(&mut route, &connection, &error),
+                    Retry::After(_)
+                ) => {}
+            Waited::Done(Err(Failure::Closed(_))) | Waited::GivenUp if !is_resent => {
+                is_resent = true;
+            }
+            Waited::Done(reply) => return Ok(reply?),
+            Waited::GivenUp | Waited::TimedOut => return Err(deadline.error()),
+        }
     }
 }

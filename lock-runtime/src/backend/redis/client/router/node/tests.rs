@@ -5,7 +5,7 @@ use tokio::time::advance;
 
 use super::*;
 use crate::backend::redis::client::config::{AskForCredentials, Credentials};
-use crate::backend::redis::client::router::slots::Slot;
+use crate::backend::redis::client::slots::Slot;
 use crate::backend::redis::tests::{hold_clock, options, server, willing_server};
 
 const MS: Duration = Duration::from_millis(1);
@@ -126,10 +126,7 @@ async fn silent_connection_is_replaced_unless_it_replies_first() {
             health.note_reply();
             // Two handshakes take longer than the spare connection would have needed.
             for _ in 0..2 {
-                node.endpoint
-                    .open(&node.lanes[0], &Handle::current())
-                    .await
-                    .unwrap();
+                node.endpoint.open(&node.lanes[0]).await.unwrap();
             }
         } else {
             health.closed().await;
@@ -231,12 +228,7 @@ async fn primary_search_reports_the_last_sentinel_error() {
             options(800, connect, None),
         );
         let began = Instant::now();
-        let error = node
-            .endpoint
-            .open(&node.lanes[0], &Handle::current())
-            .await
-            .err()
-            .unwrap();
+        let error = node.endpoint.open(&node.lanes[0]).await.err().unwrap();
         assert!(error.to_string().contains(why), "{error}");
         assert_eq!(began.elapsed(), takes * MS, "{error}");
     }
@@ -274,7 +266,6 @@ async fn unresponsive_sentinels_do_not_cost_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn primary_replaced_during_the_handshake_is_not_used() {
     let _clock = hold_clock();
-    let runtime = Handle::current();
     let greeted = Arc::new(Notify::new());
     let greeting = Arc::clone(&greeted);
     let old = server(move |command| {
@@ -284,7 +275,7 @@ async fn primary_replaced_during_the_handshake_is_not_used() {
         "+OK".to_owned()
     });
     let (named, sentinels, node) = watched(old.await).await;
-    let mut connecting = Box::pin(node.endpoint.open(&node.lanes[0], &runtime));
+    let mut connecting = Box::pin(node.endpoint.open(&node.lanes[0]));
     select(pin!(greeted.notified()), &mut connecting).await;
     let new = fail_over(&named).await;
     sentinels

@@ -1,0 +1,5 @@
+//! See `decoder` in `lib.rs`.
+
+#![cfg_attr(fuzzing, no_main)]
+
+fuzz::target!(decoder);

@@ -1,0 +1,3 @@
+//! The TLS tests without the rest of the suite. See `tests/tls.sh`.
+
+mod tls;
