@@ -429,6 +429,34 @@ async fn cancelled_waiter_passes_its_reservation_on() {
     three.wait_until_empty().await;
 }
 
+/// Covers guarantee 10 (fairness).
+#[tokio::test]
+async fn handoff_that_is_cancelled_during_a_turn_passes_the_lock_on() {
+    let three = Processes::<3>::patient().await;
+    let held = three.held().await;
+    let first = three.waiter(1).await;
+    let local = spawn_waiter(&three.locks[1]);
+    let remote = three.waiter(2).await;
+    three.receive_notifications(0).await;
+    let clock = SlowClock::start();
+    release(held).await;
+    let guard = first.await.unwrap().unwrap();
+    // The server does not have the hand-off script yet, so it is sent as text.
+    three.proxies[1].next("EVAL", Fault::HoldReply);
+    let token = guard.token().to_owned();
+    let releasing = tokio::spawn(guard.release());
+    while three.server.get(KEY).await.as_ref() == Some(&token) {}
+    local.abort();
+    releasing.abort();
+    drop((local.await, releasing.await));
+    three.proxies[1].pass();
+    // Unless it is notified, the remote waiter retries only after 900 ms.
+    let guard = clock.within(BEFORE_FALLBACK_POLL, remote).await;
+    drop(clock);
+    release(guard.unwrap().unwrap()).await;
+    three.wait_until_empty().await;
+}
+
 /// A paused process still gets a reservation, which delays the next waiter by 900 ms rather than a
 /// ttl (guarantee 10).
 #[tokio::test]

@@ -365,6 +365,8 @@ impl RedisBackend {
         };
         let contention = queue.take_contention(&target.token);
         if let Some(lock) = contention.filter(Contention::allows_local_handoff) {
+            // If the hand-off is cancelled, the entry makes its cleanup serve the queue.
+            QueueEntry::for_token(in_doubt, next);
             let handed = self.hand_off_locally(target, next, true, in_doubt).await?;
             if handed.next.is_some() {
                 queue.note_local_handoff(lock, &target.token, &next.token);
