@@ -335,6 +335,9 @@ impl<H> QueueGuard<H> {
         loop {
             let now = Instant::now();
             slot.step(|queue| queue.on_sleep(*access, now.checked_add(heartbeat * 2), now));
+            if !self.others.is_empty() {
+                slot.step(|queue| queue.let_writer_pass(*access, now));
+            }
             if let Ok(output) = timeout(heartbeat, &mut future).await {
                 return output;
             }

@@ -17,6 +17,7 @@
 //! | has sent a request | shortly after the response timeout |
 //! | sleeps | when it misses two heartbeats |
 //! | waits for another key | immediately, unless it holds this key back |
+//! | has several keys and sleeps | after [`PASS_AFTER`], but only for a single-key writer |
 //! | was woken | when it is not polled for the response timeout |
 //! | holds the lock | when its lease is lost |
 //! | is releasing | after the response timeout |
@@ -48,6 +49,9 @@ pub(super) const POLL_MARGIN: Duration = Duration::from_millis(50);
 /// A local holder blocks callers for this long without a request. Then they check that its key has
 /// not been removed.
 pub(crate) const TRUST_HOLDER_FOR: Duration = Duration::from_millis(750);
+/// How long a head with several keys may keep single-key writers from queueing in the backend. It
+/// covers two of the moments at which Redis leaves a busy lock free.
+const PASS_AFTER: Duration = Duration::from_millis(400);
 
 /// A caller's right to send requests for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +85,7 @@ enum State<H> {
 struct Head {
     id: WaiterId,
     mode: Mode,
+    since: Instant,
     /// The head was rejected or sleeps, so a try-only caller has no reply to wait for.
     is_blocked: bool,
     is_in_flight: bool,
@@ -409,6 +414,20 @@ impl<H> KeyQueue<H> {
         self.reject_try_only(&|_| true, now)
     }
 
+    /// The sleeping head has several keys, so it may starve. The first single-key writer replaces
+    /// it in time, and queues in the backend.
+    pub(super) fn let_writer_pass(&mut self, access: Access, now: Instant) -> Wake<H> {
+        let head = self.state.head(access);
+        if head.is_none_or(|head| now < head.since + PASS_AFTER) {
+            return Wake::default();
+        }
+        let mut waiters = self.waitlist.waiters.values();
+        match waiters.find(|waiter| waiter.is_exclusive() && !waiter.caller.has_several_keys) {
+            Some(writer) => self.wake(writer.id, Mode::Exclusive, now),
+            None => Wake::default(),
+        }
+    }
+
     /// The head waits for another key, so any caller may preempt it from the time `at`.
     pub(super) fn step_aside(&mut self, access: Access, at: Instant) -> Wake<H> {
         let Some(head) = self.block_head(access) else {
@@ -716,6 +735,7 @@ impl<H> KeyQueue<H> {
         let head = Head {
             id,
             mode,
+            since: now,
             is_blocked: false,
             is_in_flight: true,
             overdue_at: self.overdue_at(now),
@@ -739,12 +759,16 @@ impl<H> KeyQueue<H> {
     }
 
     fn wake_next(&mut self, now: Instant) -> Wake<H> {
-        let Some(&Waiter { id, caller, .. }) = self.waitlist.first().map(Arc::as_ref) else {
-            return self.set_free();
-        };
+        match self.waitlist.first() {
+            Some(first) => self.wake(first.id, first.caller.mode, now),
+            None => self.set_free(),
+        }
+    }
+
+    fn wake(&mut self, id: WaiterId, mode: Mode, now: Instant) -> Wake<H> {
         self.state = State::Woken {
             id,
-            mode: caller.mode,
+            mode,
             since: now,
             handoff: None,
         };

@@ -16,7 +16,8 @@
 //!   as the head, the readers behind it *share its turn*: they send without queueing.
 //! - A caller with several keys takes the guards in key order. While one key blocks it, any caller
 //!   may take its other guards. Once it has had to go back to an earlier key, it holds the earlier
-//!   keys back briefly while it queues for a later one.
+//!   keys back briefly while it queues for a later one. If the backend keeps rejecting it, a
+//!   single-key writer passes it.
 //! - A head that leaves passes its entry in the backend's queue to the next head, so the process
 //!   keeps its position.
 //!
