@@ -14,6 +14,7 @@ const WRITER: Kind = |locks| locks.lock("order:1", TTL);
 const READER: Kind = |locks| locks.lock("order:1", TTL).shared();
 const ONE_OF_TWO: Kind = |locks| locks.lock("order:1", TTL).permits(2);
 const BOTH_ORDERS: Kind = |locks| locks.lock_all(["order:1", "order:2"], TTL);
+const READER_OF_BOTH: Kind = |locks| BOTH_ORDERS(locks).shared();
 /// The kinds of lock that admit one holder at a time.
 const ONE_AT_A_TIME: [(&str, Kind); 4] = [
     ("plain", WRITER),
@@ -291,36 +292,55 @@ async fn readers_claim_a_reservation_written_by_an_older_version() {
     assert_eq!(three.server.call::<i64>(&["ZCARD", KEY]).await, 2);
 }
 
-/// Otherwise multi-key callers that loop could starve the waiters of each key.
 #[tokio::test]
-async fn release_of_a_multi_key_lock_reserves_each_key_for_its_first_waiter() {
-    for kind in [BOTH_ORDERS, |locks| BOTH_ORDERS(locks).shared()] {
+async fn release_of_a_multi_key_lock_wakes_the_first_waiter_of_each_key() {
+    for kind in [BOTH_ORDERS, READER_OF_BOTH] {
         let three = Processes::<3>::patient().await;
         let held = kind(&three.locks[0]).acquire().await.unwrap();
+        let clock = SlowClock::start();
         let first = three.join(1, WRITER).await;
         let second = tokio::spawn(three.locks[2].lock("order:2", TTL).wait(PATIENCE).acquire());
         let is_queued = async || three.server.exists("queue:{lock:order:2}").await;
         eventually("the caller is queued", PATIENCE, is_queued).await;
-        three.receive_notifications(0).await;
-        let monitor = Monitor::attach(&three.server);
-        three.proxies[1..]
-            .iter()
-            .for_each(|proxy| proxy.requests(Flow::Hold));
         release(held).await;
-        let seen = monitor.settled().await;
-        for key in [KEY, "lock:order:2"] {
-            let reserves = |command: &Executed| {
-                command.is("SET")
-                    && command.args[1] == key
-                    && command.args[2].contains(" reserved ")
-            };
-            assert!(seen.iter().any(reserves), "{key}");
+        for waiter in [first, second] {
+            release(clock.within(BEFORE_FALLBACK_POLL, granted(waiter)).await).await;
         }
-        three.proxies.iter().for_each(Proxy::pass);
-        release(granted(first).await).await;
-        release(granted(second).await).await;
+        drop(clock);
         three.wait_until_empty().await;
     }
+}
+
+/// Otherwise overlapping multi-key readers would starve the writer.
+#[tokio::test]
+async fn waiting_writer_holds_back_new_multi_key_readers() {
+    let three = Processes::<3>::patient().await;
+    let reading = READER_OF_BOTH(&three.locks[0]).acquire().await.unwrap();
+    let writer = three.join(1, WRITER).await;
+    for locks in [&three.locks[0], &three.locks[2]] {
+        assert!(READER_OF_BOTH(locks).acquire().await.unwrap_err().is_busy());
+    }
+    let reader = tokio::spawn(READER_OF_BOTH(&three.locks[2]).wait(PATIENCE).acquire());
+    writer.abort();
+    release(granted(reader).await).await;
+    release(reading).await;
+    three.wait_until_empty().await;
+}
+
+/// A multi-key caller may starve, but the single-key callers of its process must not.
+#[tokio::test]
+async fn writer_joins_the_queue_although_a_multi_key_caller_of_its_process_waits() {
+    let two = Processes::<2>::start().await;
+    let reading = READER(&two.locks[0]).acquire().await.unwrap();
+    let both = tokio::spawn(BOTH_ORDERS(&two.locks[1]).wait(PATIENCE * 3).acquire());
+    let proxy = &two.proxies[1];
+    proxy.wait_for_where(|sent| sent.is_script_on(KEY)).await;
+    let writer = two.join(1, WRITER).await;
+    assert!(READER(&two.locks[0]).acquire().await.unwrap_err().is_busy());
+    release(reading).await;
+    release(granted(writer).await).await;
+    release(granted(both).await).await;
+    two.wait_until_empty().await;
 }
 
 #[tokio::test]

@@ -370,7 +370,7 @@ impl Backend for RedisBackend {
             .options()
             .is_none_or(|options| options.replicas().is_none());
         QueueSupport {
-            has_queue: self.joinable_queue(target).is_some(),
+            has_queue: self.can_queue(target),
             supports_handoff,
         }
     }

@@ -1,5 +1,5 @@
 -- Releases a lock, requests it, or does both atomically, in FIFO order with other processes. It serves every kind of lock.
--- A request is for one key. The release of a multi-key lock passes each key on. queue_call.lua describes the arguments.
+-- A call is for one key, except in `request_all`. queue_call.lua describes the arguments.
 --
 -- Whenever the first waiter fits into the lock, `advance` *reserves* the lock for it: it writes the entry's value to the key
 -- for at most a second, and notifies the process. The waiter then *claims* the lock with an ordinary request, for which its
@@ -19,6 +19,11 @@ local MAX_VALUE = 2048
 
 -- The values that stand for the caller in a queue or in a reservation.
 local own_values = {(args.token or args.release) .. args.suffix, unpack(args.inherits)}
+-- These values do not keep the caller out of the lock.
+local replaceable = {unpack(own_values)}
+for _, token in ipairs(args.abandoned) do
+  table.insert(replaceable, token)
+end
 -- This call has left the lock free for clients that do not queue.
 local is_yielding = false
 
@@ -157,9 +162,9 @@ end
 
 local retention = tonumber(args.retention) or 0
 
--- Returns the indices of the keys that did not hold the token.
+-- Returns {} if the key held the token, and otherwise {1}.
 local function release()
-  local lost = (args.limit and shared_release or exclusive_release)({unpack(KEYS, 1, key_count)}, {args.release, ms(retention)})
+  local lost = (args.limit and shared_release or exclusive_release)({KEYS[1]}, {args.release, ms(retention)})
   -- The times are the same for all locks, for callers that need several.
   local period = tonumber(args.yield_every)
   local is_due = math.floor(now / period) ~= math.floor(since / period) and now - since >= period / 4
@@ -168,8 +173,8 @@ local function release()
 end
 
 -- Returns the state of a lock after `release`.
-local function released_lock(index, lost)
-  local lock = lock_at(index)
+local function released_lock(lost)
+  local lock = lock_at(1)
   if is_yielding or #lost == 0 and retention > 0 then
     -- Waiters must learn of a long retention immediately, because it may mean that their work is done.
     lock.next_in = retention <= RESERVATION and retention + 1 or 0
@@ -179,13 +184,10 @@ end
 
 -- Ends a call that makes no request. Returns true if the token was queued.
 local function pass_on(lost)
-  local was_queued = false
-  for index = 1, key_count do
-    local lock = released_lock(index, lost)
-    was_queued = args.queued and withdraw(lock)
-    advance(lock, not is_yielding)
-    notify_first(lock)
-  end
+  local lock = released_lock(lost)
+  local was_queued = args.queued and withdraw(lock)
+  advance(lock, not is_yielding)
+  notify_first(lock)
   untrack(1)
   return was_queued
 end
@@ -215,11 +217,6 @@ end
 
 -- Requests the lock unless another process is ahead. Returns the reply of the acquire script, or {1}.
 local function acquire(lock)
-  -- These values do not keep the caller out of the lock.
-  local replaceable = {unpack(own_values)}
-  for _, token in ipairs(args.abandoned) do
-    table.insert(replaceable, token)
-  end
   local is_behind = lock.has_waiters and not args.shares_turn and lock.position ~= 0
   if is_yielding or is_behind and not find_holder(lock, {args.token, unpack(replaceable)}) then
     return {1}
@@ -326,7 +323,23 @@ local function request(lock)
   return reply[1] == 0 and granted(lock, reply[2]) or refused(lock, reply)
 end
 
-if not args.release then
+-- Requests several keys for a reader, which does not queue. It does not join the readers of a key that has a waiter, because
+-- that could starve a writer. Returns what shared_acquire.lua returns.
+local function request_all()
+  local reply
+  for index = 1, key_count do
+    local lock = lock_at(index)
+    local entry = type(redis.pcall('GET', lock.key)) == 'table' and first_entry(lock)
+    reply = reply or entry and entry.length > 0 and not find_holder(lock, {args.token}) and {index, entry.length}
+  end
+  reply = reply or shared_acquire({unpack(KEYS, 1, key_count)}, {args.token, args.ttl, '0', '0', unpack(replaceable)})
+  untrack(1)
+  return reply
+end
+
+if key_count > 1 then
+  return request_all()
+elseif not args.release then
   return request(lock_at(1))
 end
 local lost = release()
@@ -339,4 +352,4 @@ elseif #lost > 0 and not is_duplicate(lock_at(1)) then
   untrack(1)
   return 0
 end
-return request(released_lock(1, lost))
+return request(released_lock(lost))

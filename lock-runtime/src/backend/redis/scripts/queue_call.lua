@@ -1,6 +1,6 @@
 -- The arguments of queue.lua. This is prepended to it.
 --
--- KEYS: the lock, its queue, and the fencing counter if a fencing token is requested. The release of a multi-key lock names
+-- KEYS: the lock, its queue, and the fencing counter if a fencing token is requested. A multi-key reader names
 -- all its keys, and then their queues.
 -- ARGV: pairs of a name and a value. An absent flag is false.
 --
@@ -39,7 +39,7 @@ local node = args.node or ''
 -- The clock of another node may have been ahead.
 local since = math.min(tonumber(args.since) or now, now)
 
-local key_count = args.token and 1 or #KEYS / 2
+local key_count = math.floor(#KEYS / 2)
 
 -- Returns the state of one lock during this call. It later gets these fields:
 --   position     the caller's position in the queue, counted from 0

@@ -47,11 +47,8 @@ impl RedisBackend {
         Route::to(self.slot(target), Lane::Plain)
     }
 
-    /// Returns the wait queue if this runtime's connection can use it for the target.
-    pub(crate) fn usable_queue(
-        &self,
-        target: &LockTarget,
-    ) -> Option<(&WaitQueue, Handle, Connection)> {
+    /// Returns the wait queue if this runtime's connection can use it for the target's keys.
+    fn usable_queue(&self, target: &LockTarget) -> Option<(&WaitQueue, Handle, Connection)> {
         let router = &self.client.router;
         // In a Cluster, the lock and its queue must share a slot.
         if router.is_cluster() && !target.keys.iter().all(|key| shares_slot(key)) {
@@ -66,20 +63,18 @@ impl RedisBackend {
             .then_some((queue, runtime, connection))
     }
 
-    /// Like [`usable_queue`](Self::usable_queue), for an acquisition. A multi-key caller does not
-    /// queue, because it would keep some keys from others while it waits for the rest.
-    pub(crate) fn joinable_queue(
-        &self,
-        target: &LockTarget,
-    ) -> Option<(&WaitQueue, Handle, Connection)> {
-        (target.keys.len() == 1).then(|| self.usable_queue(target))?
+    /// Returns `true` if a waiter for the target can queue. A multi-key caller does not, because it
+    /// would keep some keys from others while it waits for the rest.
+    pub(crate) fn can_queue(&self, target: &LockTarget) -> bool {
+        target.keys.len() == 1 && self.usable_queue(target).is_some()
     }
 
     /// Returns `true` if a release may have to serve waiters, or to remove the target itself from
     /// the queue (`may_be_queued`). Readers and permit holders are not told of waiters, so they
-    /// always check.
+    /// always check. A multi-key release reserves nothing, so that waiters of both kinds can
+    /// follow it.
     fn needs_queue(&self, target: &LockTarget, may_be_queued: bool) -> bool {
-        let queue = self.wait_queue();
+        let queue = self.wait_queue().filter(|_| target.keys.len() == 1);
         queue.is_some_and(|queue| {
             may_be_queued || target.mode != Mode::Exclusive || queue.is_contended(&target.token)
         })
@@ -258,20 +253,24 @@ impl RedisBackend {
         .await
     }
 
-    /// Returns an attempt through the queue, if that is possible.
+    /// Returns an attempt through the queue, if that is possible. A multi-key reader only checks
+    /// that it overtakes no writer.
     async fn queued_attempt<'a>(
         &'a self,
         target: &'a LockTarget,
         options: AcquireOptions<'a>,
         in_doubt: &InDoubt,
     ) -> Option<QueueOp<'a>> {
-        let (queue, runtime, connection) = self.joinable_queue(target)?;
+        let has_one_key = target.keys.len() == 1;
+        let (queue, runtime, connection) = self
+            .usable_queue(target)
+            .filter(|_| has_one_key || target.mode == Mode::Shared)?;
         let mut waiter = QueueRequest {
             entry: None,
             inherits: queue.departed(options.abandoned),
             options,
         };
-        if matches!(options.queues, QueueAction::Stays | QueueAction::Leaves) {
+        if has_one_key && matches!(options.queues, QueueAction::Stays | QueueAction::Leaves) {
             // If tracking is not confirmed quickly, the caller continues without the queue.
             if !connection
                 .gets_pushes(Instant::now() + self.client.response_timeout / 4)

@@ -134,6 +134,9 @@ impl QueueOp<'_> {
         changes: Option<Changes>,
     ) -> Result<Option<AcquireReply>, StoreError> {
         let attempt = match (value, value.as_sequence().unwrap_or_default()) {
+            _ if self.target.keys.len() > 1 => {
+                return reply::parse_attempt(value, changes).map(Some);
+            }
             (Value::Int(0 | 1), _) => None,
             (_, [Value::Int(0), Value::Int(fence), fields @ ..]) => {
                 Some(self.granted(*fence, Fields(fields)))
