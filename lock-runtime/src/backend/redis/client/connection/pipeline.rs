@@ -32,9 +32,9 @@ use std::task::{Context, Poll, Waker, ready};
 
 use redis::{Arg, Cmd, PushKind, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::{Handle, RuntimeFlavor::MultiThread};
 use tokio::sync::oneshot;
-use tokio::task::{AbortHandle, yield_now};
+use tokio::task::{AbortHandle, try_id, yield_now};
 
 use super::decoder::{Decoder, IDLE_CAPACITY};
 use super::exchange::PendingReply;
@@ -323,8 +323,9 @@ impl Pipeliner {
         });
         if !is_written {
             self.wake(lock(&self.shared.queue));
-        } else if self.shared.health.runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
-            // If the worker that last polled for I/O is blocked, no other does so until it is woken.
+        } else if try_id().is_none() && self.health().runtime.runtime_flavor() == MultiThread {
+            // The worker that last polled for I/O may be blocked. A caller in a task leaves its
+            // worker free to take over, but one in `block_on` has to wake another.
             self.wake_when_idle();
         }
     }
