@@ -176,6 +176,27 @@ async fn manager_uses_resp2_after_a_rejected_hello_until_it_reconnects() {
 }
 
 #[tokio::test]
+async fn restricted_proxy_may_deny_ping_and_gets_the_user_name() {
+    let server = RedisServer::start().await;
+    let user = [
+        "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-ping",
+    ];
+    server.call::<()>(&user).await;
+    let proxy = Proxy::start(server.port());
+    proxy.every("HELLO", Fault::CutRequest);
+    let url = format!("redis://app:secret@127.0.0.1:{}", proxy.port());
+    lock_and_release(&patient().connect(&url).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn default_user_in_the_url_is_sent_with_resp2() {
+    let server = RedisServer::start().await;
+    // A default user without a password accepts any, but only with its name.
+    let url = format!("redis://default:any@127.0.0.1:{}?protocol=2", server.port());
+    lock_and_release(&patient().connect(&url).await.unwrap()).await;
+}
+
+#[tokio::test]
 async fn manager_still_uses_resp3_if_one_handshake_is_cut_off() {
     let server = RedisServer::start().await;
     let proxy = Proxy::start(server.port());

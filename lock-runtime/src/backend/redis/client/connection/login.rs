@@ -100,3 +100,47 @@ pub(crate) async fn stay_logged_in(
         }
     }
 }
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::backend::redis::client::config::{AskForCredentials, ConnectSettings};
+    use crate::backend::redis::tests::{UnixServer, quick_options};
+    use crate::types::util::lock;
+
+    /// A provider may be slow or rate-limited, as that of a cloud's identity service is.
+    #[tokio::test(start_paused = true)]
+    async fn provider_is_called_only_when_credentials_are_about_to_expire() {
+        let server = UnixServer::start(Duration::ZERO, |_| "+OK".to_owned());
+        let (began, calls) = (Instant::now(), Arc::new(Mutex::new(Vec::new())));
+        let noted = Arc::clone(&calls);
+        let provider: AskForCredentials = Arc::new(move || {
+            let mut calls = lock(&noted);
+            let mut credentials = Credentials::password("secret");
+            credentials.valid_for = [8, 4].get(calls.len()).copied().map(Duration::from_secs);
+            calls.push(began.elapsed().as_secs());
+            Box::pin(async { Ok(credentials) })
+        });
+        let options = Arc::new(quick_options(ConnectSettings {
+            credentials: Some(provider),
+            ..ConnectSettings::default()
+        }));
+        let opened = open(
+            &server.address(),
+            &options,
+            Greeting::Resp2,
+            Setup::default(),
+        )
+        .await;
+        let (connection, valid_for) = opened.unwrap();
+        let task = stay_logged_in(Arc::new(connection), options, valid_for.unwrap());
+        timeout(Duration::from_secs(12), task).await.ok();
+        assert_eq!(*lock(&calls), [0, 6, 9]);
+        assert_eq!(server.count("AUTH secret"), 3);
+    }
+}

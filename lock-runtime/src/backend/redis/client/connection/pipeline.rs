@@ -541,3 +541,26 @@ impl Drop for Task {
         self.close(&error::disconnected());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::backend::redis::client::connection::socket;
+    use crate::backend::redis::client::encoded::command;
+    use crate::backend::redis::tests::{options, willing_server};
+
+    #[tokio::test]
+    async fn command_is_written_although_another_thread_had_the_socket() {
+        let socket = socket::open(&willing_server().await, &options(1, 1, None)).await;
+        let connection = Pipeliner::start(socket.unwrap(), Setup::default());
+        connection.query(command(&["PING"])).await.unwrap();
+        let reply = {
+            let _writing = lock(&connection.shared.output);
+            connection.enqueue(command(&["SAY", ":7"]))
+        };
+        let reply = tokio::time::timeout(Duration::from_secs(10), reply).await;
+        assert_eq!(reply.unwrap().unwrap(), Value::Int(7));
+    }
+}
