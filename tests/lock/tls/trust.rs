@@ -127,8 +127,11 @@ async fn rustls_uses_bundled_roots_only_on_a_system_without_any() {
     }
     let server = TlsServer::start(&Authority::named_like_a_public_root(), &NAMES, false).await;
     let error = patient().connect(&server.url()).await.unwrap_err();
-    // The second wording is that of OpenSSL, which has no bundled roots.
-    assert_mentions(&error, &["BadSignature", "local issuer"]);
+    // OpenSSL has no bundled roots, and reads its own directory in any case.
+    if error.to_string().contains("certificate verify failed") {
+        return;
+    }
+    assert_mentions(&error, &["BadSignature"]);
     let roots = std::env::var("SSL_CERT_FILE").unwrap();
     std::fs::write(roots, Authority::new().pem()).unwrap();
     let error = patient().connect(&server.url()).await.unwrap_err();
