@@ -457,6 +457,20 @@ async fn handoff_that_is_cancelled_during_a_turn_passes_the_lock_on() {
     three.wait_until_empty().await;
 }
 
+/// Only a rejection by the server disables the queue.
+#[tokio::test]
+async fn waiter_joins_the_queue_after_a_connection_was_cut_while_it_subscribed() {
+    let two = Processes::<2>::patient().await;
+    let held = two.held().await;
+    let clock = SlowClock::start();
+    two.proxies[1].next("SUBSCRIBE", Fault::CutRequest);
+    two.proxies[1].cut();
+    let waiter = two.waiter(1).await;
+    drop(clock);
+    release(held).await;
+    release(waiter.await.unwrap().unwrap()).await;
+}
+
 /// A paused process still gets a reservation, which delays the next waiter by 900 ms rather than a
 /// ttl (guarantee 10).
 #[tokio::test]
