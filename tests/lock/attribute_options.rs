@@ -410,8 +410,6 @@ mod waiting_for_finished_work {
         .await;
         finish.send(()).unwrap();
         holder.await.unwrap().unwrap();
-        // This timeout is shorter than the 10 s after which a waiter polls anyway, so only a
-        // notification can wake the waiter in time.
         let result = timeout(Duration::from_secs(8), duplicate)
             .await
             .unwrap()

@@ -409,12 +409,13 @@ async fn delay_caused_by_partitioned_waiters_does_not_grow_with_their_number() {
         cut_off.iter().for_each(Proxy::black_hole);
         let released = Stopwatch::start(&server).await;
         held.release().await;
-        let _guard = live.await.unwrap().unwrap();
+        let guard = live.await.unwrap().unwrap();
         assert!(
             released.elapsed() < MS * 2_500,
             "{count} waiters: {:?}",
             released.elapsed()
         );
+        assert!(guard.remaining() > TTL / 2);
     }
 }
 

@@ -959,6 +959,7 @@ mod local_set {
         set.run_until(task(locks.clone(), id)).await
     }
 
+    /// The locked body runs directly in the test's `Runtime::block_on`, outside any task.
     #[tokio::test]
     async fn local_set_tasks_do_not_reenter() {
         let (_server, managers) = both().await;
@@ -967,19 +968,6 @@ mod local_set {
                 .await
                 .expect("a call that is not spawned re-enters");
         }
-    }
-
-    /// A `LocalSet` task is a separate caller even if the locked body runs directly in
-    /// `Runtime::block_on`, outside any task.
-    #[test]
-    fn local_set_tasks_do_not_reenter_under_block_on() {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime
-            .block_on(async { drives_a_set(&LockManager::in_memory(), 1).await })
-            .unwrap();
     }
 }
 

@@ -136,10 +136,11 @@ async fn release(guard: LockGuard) {
 }
 
 /// The release reserves the lock for the waiter, which then claims the lock for a whole ttl with
-/// one request (guarantees 10 and 12).
+/// one request and no new connection (guarantees 10 and 12).
 #[tokio::test]
 async fn handoff_costs_one_release_and_one_claim() {
     let two = Processes::<2>::patient().await;
+    two.proxies[1].refuse_new_connections();
     let held = two.held().await;
     let waiter = two.waiter(1).await;
     two.receive_notifications(0).await;
@@ -149,6 +150,7 @@ async fn handoff_costs_one_release_and_one_claim() {
     assert!(guard.remaining() > TTL / 2 && two.server.pttl(KEY).await > 15_000);
     two.assert_holder(&guard).await;
     assert_eq!(two.take_script_counts(), [1, 1]);
+    two.proxies[1].accept_new_connections();
     release(guard).await;
     two.wait_until_empty().await;
 }

@@ -573,19 +573,3 @@ async fn queue_entry_added_after_its_caller_was_cancelled_is_removed() {
     release(held).await;
     two.wait_until_empty().await;
 }
-
-/// Guarantee 12: a handed-off lock has its whole ttl without a second connection or a later
-/// request.
-#[tokio::test]
-async fn handoff_needs_no_new_connection() {
-    let two = Processes::<2>::patient().await;
-    two.proxies[1].refuse_new_connections();
-    let held = two.held().await;
-    let waiter = two.waiter(1).await;
-    release(held).await;
-    let guard = waiter.await.unwrap().unwrap();
-    assert!(guard.remaining() > TTL / 2 && two.server.pttl(KEY).await > 15_000);
-    two.proxies[1].accept_new_connections();
-    release(guard).await;
-    two.wait_until_empty().await;
-}

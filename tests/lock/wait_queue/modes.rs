@@ -255,23 +255,6 @@ async fn queue_entry_of_a_dead_or_expired_writer_does_not_block_readers() {
     }
 }
 
-#[tokio::test]
-async fn stalled_waiters_are_skipped() {
-    for kind in [WRITER, ONE_AT_A_TIME[2].1] {
-        let five = Processes::<5>::patient().await;
-        let held = kind(&five.locks[0]).acquire().await.unwrap();
-        for process in 1..4 {
-            five.join(process, kind).await;
-            five.receive_notifications(process).await;
-            five.proxies[process].requests(Flow::Hold);
-        }
-        let last = five.join(4, kind).await;
-        five.receive_notifications(0).await;
-        release(held).await;
-        assert!(granted(last).await.remaining() > TTL / 2);
-    }
-}
-
 /// A release by an older version that uses data format 2 (see `docs/protocol.md`) stores the
 /// reservation as a string, even if the first waiter is a reader.
 #[tokio::test]

@@ -270,11 +270,15 @@ mod arriving {
 mod try_only_callers {
     use super::*;
 
+    /// Guarantee 4: `Busy` names the holder even if no request is sent.
     #[test]
     fn a_try_only_caller_is_rejected_immediately_behind_a_holder() {
         let mut key = Key::new();
-        let (_holder, _lease) = key.holder();
+        let (_holder, lease) = key.holder();
         assert!(matches!(key.arrive(try_only()), Arrived::Rejected(_)));
+        assert!(
+            matches!(key.queue.rejection(key.now), Rejection::Busy(Some(named)) if named.token() == lease.token.as_str())
+        );
     }
 
     #[test]
@@ -466,16 +470,6 @@ mod try_only_callers {
                 Arrived::Rejected(Rejection::Busy(_))
             ));
         }
-    }
-
-    /// Guarantee 4: `Busy` names the holder even if no request is sent.
-    #[test]
-    fn a_rejection_names_the_local_holder() {
-        let mut key = Key::new();
-        let (_holder, lease) = key.holder();
-        assert!(
-            matches!(key.queue.rejection(key.now), Rejection::Busy(Some(named)) if named.token() == lease.token.as_str())
-        );
     }
 }
 
@@ -1082,25 +1076,17 @@ fn a_request_lists_only_the_newest_abandoned_tokens() {
         (named.len(), named[0], named[31]),
         (MAX_ABANDONED, "99", "68")
     );
-    for token in &tokens {
-        key.queue.remove_abandoned(token);
-    }
-    assert_eq!(key.queue.newest_abandoned().count(), 0);
-}
-
-#[test]
-fn removing_an_old_abandoned_token_keeps_the_newest_ones() {
-    let mut key = Key::new();
-    let tokens: Vec<Arc<str>> = (0..100).map(|n| Arc::from(n.to_string())).collect();
-    for token in &tokens {
-        key.queue.abandoned.push(Arc::clone(token));
-    }
     key.queue.remove_abandoned(&tokens[0]);
     assert!(
         key.queue
             .newest_abandoned()
-            .eq(tokens.iter().rev().take(MAX_ABANDONED))
+            .eq(tokens.iter().rev().take(MAX_ABANDONED)),
+        "removing an old token keeps the newest ones"
     );
+    for token in &tokens[1..] {
+        key.queue.remove_abandoned(token);
+    }
+    assert_eq!(key.queue.newest_abandoned().count(), 0);
 }
 
 /// The fairness rules have their own tests in `fairness.rs`.
