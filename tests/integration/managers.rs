@@ -59,11 +59,15 @@ mod global {
             "runtimes" => {
                 runtime().block_on(async {
                     set_global_manager(patient().connect_from_env().await.unwrap()).unwrap();
-                    let second = set_global_manager(LockManager::in_memory());
-                    assert!(
-                        second
-                            .as_ref()
-                            .is_err_and(|error| error.kind() == LockErrorKind::AlreadyConfigured)
+                    let error = set_global_manager(LockManager::in_memory()).unwrap_err();
+                    assert_eq!(error.kind(), LockErrorKind::AlreadyConfigured);
+                    assert_eq!(
+                        (error.key(), error.template(), error.function()),
+                        (None, None, None)
+                    );
+                    assert_eq!(
+                        error.to_string(),
+                        "a global lock manager is already installed"
                     );
                     pay(0).await.unwrap();
                 });
@@ -113,7 +117,8 @@ mod global {
         assert!(child.wait(PATIENCE).await.success());
     }
 
-    /// The global manager keeps working after the runtime that created it is dropped (guarantee 9).
+    /// The global manager cannot be replaced, and keeps working after the runtime that created it
+    /// is dropped (guarantee 9).
     #[tokio::test]
     async fn one_manager_serves_many_runtimes() {
         let server = RedisServer::start().await;
@@ -158,26 +163,6 @@ async fn manager_scope_applies_only_to_the_future_it_wraps() {
     );
 }
 
-/// The manager's first connection is driven by a runtime that exists but is not running, so that
-/// connection is unresponsive. Calls on other runtimes still succeed (guarantee 9).
-#[test]
-fn stalled_runtime_does_not_block_other_runtimes() {
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap()
-    };
-    let stalled = runtime();
-    let running = runtime();
-    let server = running.block_on(RedisServer::start());
-    let locks = stalled.block_on(patient().connect(&server.url())).unwrap();
-    running.block_on(async {
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
-        assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    });
-}
-
 /// A manager does not keep a connection for every runtime that it has served (guarantee 5).
 #[test]
 fn connections_close_with_their_runtimes() {
@@ -201,33 +186,6 @@ fn connections_close_with_their_runtimes() {
         PATIENCE,
         async || (1..=3).contains(&server.connections().await),
     ));
-}
-
-/// Polling a call outside a runtime does not panic (guarantee 8).
-#[test]
-fn call_outside_a_runtime_fails_with_a_no_runtime_error() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let server = runtime.block_on(RedisServer::start());
-    let locks = runtime.block_on(patient().connect(&server.url())).unwrap();
-    let mut call = Box::pin(locks.lock("order:1", TTL).acquire());
-    // Poll once without an executor. The Redis backend needs tokio's timers, so the call fails
-    // here.
-    let polled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        call.as_mut()
-            .poll(&mut std::task::Context::from_waker(std::task::Waker::noop()))
-    }))
-    .expect("polling should not panic");
-    let std::task::Poll::Ready(Err(error)) = polled else {
-        panic!("{polled:?}");
-    };
-    assert_eq!(error.kind(), LockErrorKind::Unavailable);
-    assert_eq!(
-        error.store_error().map(StoreError::kind),
-        Some(StoreErrorKind::NoRuntime)
-    );
 }
 
 /// Outside a runtime, operations fail without panicking. This is checked for a manager that opens
@@ -255,6 +213,8 @@ fn operations_outside_a_runtime_fail_and_leave_no_key() {
         assert_no_runtime(patient().connect(&url));
         runtime.block_on(patient().connect(&url)).unwrap()
     });
+    let first_call = poll_once(pin!(own.lock("order:1", TTL).acquire()));
+    assert!(matches!(first_call, Poll::Ready(Err(error)) if error.is_unavailable()));
     for locks in [own, supplied, quorum] {
         let guard = runtime
             .block_on(locks.lock("order:1", TTL).acquire())

@@ -509,35 +509,6 @@ async fn body_that_uses_most_of_its_ttl_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_of_a_lost_lock_logs_a_warning() {
-    let (events, _installed) = Recorder::install();
-    let locks = LockManager::in_memory();
-    work(&locks, 7, 11).await.unwrap();
-    let event = events.wait_for(|event| event.level == Level::WARN).await;
-    assert_eq!(
-        (event.field("outcome"), event.field("key")),
-        ("expired", "lock:order:7")
-    );
-    assert_eq!(event.field("found"), "");
-
-    let (_, next) = tokio::join!(work(&locks, 8, 12), async {
-        tokio::time::sleep(Duration::from_secs(11)).await;
-        locks
-            .lock("order:8", Duration::from_secs(60))
-            .acquire()
-            .await
-            .unwrap()
-    });
-    let event = events
-        .wait_for(|event| event.field("outcome") == "held_by_other")
-        .await;
-    assert_eq!(
-        (event.level, event.field("found")),
-        (Level::WARN, next.token())
-    );
-}
-
-#[tokio::test(start_paused = true)]
 async fn acquisitions_are_reported_by_outcome() {
     let (events, _installed) = Recorder::install();
     let locks = LockManager::in_memory();

@@ -35,7 +35,8 @@ async fn connect(url: &str) -> LockManager {
 mod release_delivery {
     use super::*;
 
-    /// Covers guarantee 3 (no orphaned locks).
+    /// The manager's first connection is driven by a runtime that is not running. Releases and
+    /// calls on other runtimes still succeed (guarantee 3, guarantee 9).
     #[test]
     fn release_is_sent_even_if_the_callers_runtime_stalls() {
         let observer = current_thread();

@@ -5,11 +5,9 @@ use std::time::Duration;
 
 use lock_runtime::{
     FromLockError, Holder, KeyFault, LockError, LockErrorKind, LockManager, OptionFault,
-    StoreError, StoreErrorKind, redis, redis_lock, set_global_manager,
+    StoreError, StoreErrorKind, redis, redis_lock,
 };
 use tests::managers::patient;
-use tests::monitor::Monitor;
-use tests::process::Process;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, free_port};
@@ -211,30 +209,6 @@ mod accessors {
         let _reader = locks.lock("doc", TTL).shared().await.unwrap();
         let error = locks.lock("doc", TTL).wait(short).await.unwrap_err();
         assert!(error.to_string().ends_with(" ms)"), "{error}");
-    }
-
-    /// A call without options that fails with `Busy` sends one command, even if the caller then
-    /// reads the error's `holder` and `is_done` (guarantee 5).
-    #[tokio::test]
-    async fn inspecting_a_busy_error_sends_no_command() {
-        let server = RedisServer::start().await;
-        server
-            .set_px("lock:order:7", "another holder", 60_000)
-            .await;
-        let locks = patient().connect(&server.url()).await.unwrap();
-        let monitor = Monitor::attach(&server);
-        let error = locks.lock("order:7", TTL).await.unwrap_err();
-        assert!(error.is_busy() && error.holder().is_none() && !error.is_done());
-        let sent: Vec<_> = monitor
-            .wire()
-            .await
-            .into_iter()
-            .map(|command| command.args.join(" "))
-            .collect();
-        assert!(
-            matches!(&sent[..], [command] if command.starts_with("SET lock:order:7 ")),
-            "{sent:?}"
-        );
     }
 
     #[tokio::test]
@@ -753,13 +727,18 @@ mod messages {
 
     /// Connection and configuration errors do not concern a particular lock.
     #[tokio::test]
-    async fn connect_errors_have_no_key() {
+    async fn connect_errors_have_a_source_but_no_key() {
+        let source_kind = |error: &LockError| {
+            let source = error.source()?.downcast_ref::<StoreError>();
+            source.map(StoreError::kind)
+        };
         let url = format!("redis://svc:hunter2@127.0.0.1:{}", free_port());
         let error = LockManager::connect(&url).await.unwrap_err();
         let Some(cause) = error.store_error() else {
             panic!("{error}")
         };
         assert_eq!(cause.kind(), StoreErrorKind::Connection);
+        assert_eq!(source_kind(&error), Some(cause.kind()));
         let message = error.to_string();
         let address = url.split_once('@').expect("a URL with a password").1;
         assert!(
@@ -777,6 +756,7 @@ mod messages {
             panic!("{error}")
         };
         assert_eq!(cause.kind(), StoreErrorKind::Configuration);
+        assert_eq!(source_kind(&error), Some(cause.kind()));
         assert!(
             error.to_string().contains("write redis://host:6379"),
             "{error}"
@@ -815,41 +795,6 @@ mod messages {
             assert_eq!(fault, expected);
             assert!(error.to_string().ends_with(text), "{error}");
         }
-    }
-
-    const CHILD: &str = "ERRORS_CHILD";
-
-    /// The child process of `already_configured_error_has_no_key`. That test needs a separate
-    /// process, because the global manager can be set only once.
-    #[test]
-    #[ignore = "entry point of a child process"]
-    fn child_process_entry_point() {
-        if std::env::var_os(CHILD).is_none() {
-            return;
-        }
-        let install = || set_global_manager(LockManager::in_memory());
-        install().unwrap();
-        let error = install().unwrap_err();
-        assert!(error.kind() == LockErrorKind::AlreadyConfigured, "{error}");
-        assert_eq!(
-            (error.key(), error.template(), error.function()),
-            (None, None, None)
-        );
-        println!("text: {error}");
-    }
-
-    #[tokio::test]
-    async fn already_configured_error_has_no_key() {
-        let child = Process::of_this_test(
-            concat!(module_path!(), "::child_process_entry_point"),
-            &[(CHILD, "1")],
-        );
-        let text = child.wait_for_line("text: ").await;
-        assert!(
-            text.ends_with("text: a global lock manager is already installed"),
-            "{text}"
-        );
-        assert!(child.wait(PATIENCE).await.success());
     }
 }
 

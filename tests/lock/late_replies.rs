@@ -74,12 +74,13 @@ async fn release_with_a_late_reply_is_sent_once_and_logged_as_released() {
     }
 }
 
+/// A cancelled release is never reported as a loss (guarantee 4).
 #[tokio::test]
 async fn release_dropped_before_its_reply_is_still_logged_as_released() {
     if ran_in_separate_process().await {
         return;
     }
-    let _events = events::global();
+    let events = events::global();
     let (_server, proxy, _) = start().await;
     let own = patient().connect(&proxy.url()).await.unwrap();
     let supplied =
@@ -107,6 +108,10 @@ async fn release_dropped_before_its_reply_is_still_logged_as_released() {
             "{name}"
         );
     }
+    own.shutdown(PATIENCE).await.unwrap();
+    let mut losses = events.events();
+    losses.retain(|event| ["expired", "held_by_other"].contains(&event.field("outcome")));
+    assert!(losses.is_empty(), "{losses:?}");
 }
 
 #[tokio::test]

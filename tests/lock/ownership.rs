@@ -144,7 +144,10 @@ async fn check_release_after_expiry(backend: Backend) {
     let event = events
         .wait_for(|event| event.field("token") == token && event.level == Level::WARN)
         .await;
-    assert_eq!(event.field("outcome"), "expired");
+    assert_eq!(
+        ["outcome", "key", "found"].map(|name| event.field(name)),
+        ["expired", "lock:order:1", ""]
+    );
 }
 
 async fn check_release_after_takeover(backend: Backend) {

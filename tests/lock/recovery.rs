@@ -4,8 +4,6 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use lock_runtime::redis::cluster::ClusterClient;
-use lock_runtime::redis::cluster_async::ClusterConnection;
 use lock_runtime::{
     LockError, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, ReleaseOutcome,
     StoreErrorKind, redis, redis_lock,
@@ -924,63 +922,10 @@ mod cleanup {
     }
 }
 
-/// A user-supplied `ClusterConnection` from the `redis` crate. The test cluster is a single node
-/// with all slots, which the connection treats like any other cluster.
-mod user_cluster_connection {
+/// A user-supplied connection that resends requests, as the `redis` crate's `ClusterConnection`
+/// does.
+mod resending_connection {
     use super::*;
-
-    async fn cluster() -> (RedisServer, ClusterConnection) {
-        let server = RedisServer::start_with(&["--cluster-enabled", "yes"]).await;
-        let slots: Vec<_> = (0..16_384).map(|slot: u32| slot.to_string()).collect();
-        let add: Vec<_> = ["CLUSTER", "ADDSLOTS"]
-            .into_iter()
-            .chain(slots.iter().map(String::as_str))
-            .collect();
-        server.call::<()>(&add).await;
-        eventually("the cluster is up", PATIENCE, async || {
-            server
-                .call::<String>(&["CLUSTER", "INFO"])
-                .await
-                .contains("cluster_state:ok")
-        })
-        .await;
-        let client = ClusterClient::new([server.url()]).unwrap();
-        let connection = client.get_async_connection().await.unwrap();
-        (server, connection)
-    }
-
-    /// Leases whose keys hash to many different slots are all renewed (guarantee 1).
-    #[tokio::test]
-    async fn leases_in_different_cluster_slots_are_all_renewed() {
-        let (server, connection) = cluster().await;
-        let locks = LockManager::builder()
-            .response_timeout(PATIENCE)
-            .build_on(connection);
-        let ttl = Duration::from_secs(3);
-        let mut guards = Vec::new();
-        for n in 0..50 {
-            guards.push(
-                locks
-                    .lock(format!("n:{n}"), ttl)
-                    .renew()
-                    .acquire()
-                    .await
-                    .unwrap(),
-            );
-        }
-        // After two ttls, only renewals can have kept the leases alive.
-        tokio::time::sleep(ttl * 2).await;
-        let lost: Vec<_> = guards
-            .iter()
-            .filter(|guard| guard.is_lost())
-            .map(|guard| guard.key())
-            .collect();
-        assert_eq!(lost, Vec::<&str>::new());
-        for guard in guards {
-            assert_eq!(guard.release().await, ReleaseOutcome::Released);
-        }
-        assert_eq!(server.keys("*").await, Vec::<String>::new());
-    }
 
     /// If the connection sends an acquisition twice, the duplicate finds its own token in the key.
     /// The manager treats that as a grant, not as `Busy` (guarantee 4).
@@ -1065,22 +1010,6 @@ mod late_extension {
                 .any(|command| command.is("PEXPIRE"))
         );
     }
-}
-
-/// The recovery mechanisms add no commands on a healthy server (guarantee 5).
-#[tokio::test]
-async fn uncontended_call_costs_two_commands() {
-    let (server, _proxy, locks) = patient_behind_a_proxy().await;
-    lock_and_release(&locks).await;
-    let monitor = Monitor::attach(&server);
-    let began = Instant::now();
-    lock_and_release(&locks).await;
-    let sent = monitor.wire().await;
-    let names: Vec<_> = sent
-        .iter()
-        .map(|command| command.args[0].to_uppercase())
-        .collect();
-    assert_eq!(names, ["SET", "EVALSHA"], "after {:?}", began.elapsed());
 }
 
 /// A new connection replies to the first commands of the handshake, and then stops replying

@@ -64,56 +64,6 @@ async fn take(locks: &LockManager) -> LockGuard {
         .expect("the lock is free")
 }
 
-/// A release that is cancelled before its reply arrives is retried and finds no key. That must not
-/// be reported as a loss (guarantee 4).
-#[tokio::test]
-async fn cancelled_release_is_not_reported_as_a_loss() {
-    if ran_in_separate_process().await {
-        return;
-    }
-    let events = events::global();
-    let server = RedisServer::start().await;
-    let proxy = Proxy::start(server.port());
-    let locks = patient().connect(&proxy.url()).await.unwrap();
-    let guard = take(&locks).await;
-    proxy.next("EVALSHA", Fault::HoldReply);
-    let mut release = Box::pin(guard.release());
-    let key_deleted = async {
-        eventually("the key is deleted", PATIENCE, async || {
-            !server.exists("lock:order:1").await
-        })
-        .await;
-    };
-    tokio::select! {
-        biased;
-        () = key_deleted => {}
-        outcome = &mut release => panic!("the release completed although the proxy holds its reply: {outcome:?}"),
-    }
-    drop(release);
-    proxy.release();
-    locks.shutdown(PATIENCE).await.unwrap();
-    let outcomes = events.for_key("lock:order:1").events();
-    let outcomes: Vec<_> = outcomes
-        .iter()
-        .map(|event| event.field("outcome").to_owned())
-        .collect();
-    let ends: Vec<_> = outcomes
-        .iter()
-        .filter(|outcome| !outcome.is_empty())
-        .collect();
-    assert!(
-        ends.iter()
-            .any(|end| ["released", "unknown"].contains(&end.as_str())),
-        "{outcomes:?}"
-    );
-    assert!(
-        !ends
-            .iter()
-            .any(|end| ["expired", "held_by_other"].contains(&end.as_str())),
-        "{outcomes:?}"
-    );
-}
-
 /// Covers guarantee 3 (no orphaned locks).
 #[tokio::test]
 async fn every_return_path_releases_the_lock() {

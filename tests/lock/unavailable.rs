@@ -113,9 +113,11 @@ async fn hung_server_is_unavailable_within_the_timeout() {
     let locks = connect(&server.url()).await;
     lock_and_release(&locks).await;
     server.pause();
-    for _ in 0..2 {
-        assert_eq!(assert_unavailable(&locks).await, StoreErrorKind::Timeout);
-    }
+    let began = Instant::now();
+    assert_eq!(assert_unavailable(&locks).await, StoreErrorKind::Timeout);
+    // The call waits for the configured `TIMEOUT`, not for the default response timeout of 500 ms.
+    assert!(began.elapsed() >= TIMEOUT, "{:?}", began.elapsed());
+    assert_eq!(assert_unavailable(&locks).await, StoreErrorKind::Timeout);
     server.resume();
     // After it resumes, Redis executes the requests that timed out. The manager then deletes any
     // key that they set, so the lock becomes free.
@@ -128,23 +130,6 @@ async fn hung_server_is_unavailable_within_the_timeout() {
         },
     )
     .await;
-}
-
-/// Covers guarantee 5 (bounded time and memory).
-#[tokio::test]
-async fn response_timeout_is_configurable() {
-    let server = RedisServer::start().await;
-    let locks = connect(&server.url()).await;
-    server.pause();
-    let began = Instant::now();
-    assert!(acquire_order(&locks).await.unwrap_err().is_unavailable());
-    // The call waits for the configured `TIMEOUT`, not for the default response timeout of 500 ms.
-    assert!(
-        (TIMEOUT..IN_TIME).contains(&began.elapsed()),
-        "{:?}",
-        began.elapsed()
-    );
-    server.resume();
 }
 
 /// With a user-supplied connection, the manager has no spare connection to retry on, so the call

@@ -1,12 +1,10 @@
 //! Each part of a connection URL either takes effect or causes an error.
 
-use std::error::Error as _;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    Credentials, LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreError, StoreErrorKind,
-    Tls,
+    Credentials, LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind, Tls,
 };
 use tests::cluster::start_single;
 use tests::managers::patient;
@@ -376,24 +374,6 @@ async fn connect_suggests_address_map_if_cluster_nodes_announce_unreachable_addr
             .unwrap(),
     )
     .await;
-}
-
-#[tokio::test]
-async fn connect_error_has_its_cause_as_source() {
-    for url in [
-        "localhost".to_owned(),
-        format!("redis://127.0.0.1:{}", free_port()),
-    ] {
-        let error = patient().connect(&url).await.unwrap_err();
-        let source = error
-            .source()
-            .and_then(|source| source.downcast_ref::<StoreError>());
-        assert_eq!(
-            source.map(StoreError::kind),
-            Some(error.store_error().unwrap().kind()),
-            "{url}"
-        );
-    }
 }
 
 /// Asserts that connecting fails with the expected text. The connect timeout is short, because the

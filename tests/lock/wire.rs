@@ -90,10 +90,12 @@ async fn call_without_wait_on_a_held_lock_sends_only_one_set_command() {
     monitor.settled().await;
     drop(monitor.take());
 
-    assert!(pay_order(&locks, 123).await.unwrap_err().is_busy());
+    let error = pay_order(&locks, 123).await.unwrap_err();
+    assert!(error.is_busy() && error.holder().is_none() && !error.is_done());
 
     let wire = words(&monitor.wire().await);
     assert_eq!(wire.len(), 1, "{wire:#?}");
+    assert!(wire[0].starts_with("SET lock:order:123 "), "{wire:#?}");
     assert_eq!(
         server.get("lock:order:123").await.as_deref(),
         Some("another holder")
