@@ -3,7 +3,6 @@
 //! Tokio resolves names on its blocking pool. If the application filled that pool, no connection
 //! could be opened. Connecting is rare, so a thread for each lookup is cheap.
 
-use std::future::Future;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -107,13 +106,8 @@ async fn received(mut receiver: ResultReceiver) -> LookupResult {
     }
 }
 
-fn in_pool(host: String, port: u16) -> impl Future<Output = LookupResult> + Send {
-    let found = tokio::task::spawn_blocking(move || addresses(&host, port));
-    async {
-        found
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)))
-    }
+async fn in_pool(host: String, port: u16) -> LookupResult {
+    tokio::task::spawn_blocking(move || addresses(&host, port)).await?
 }
 
 #[cfg(test)]

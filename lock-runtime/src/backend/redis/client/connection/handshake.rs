@@ -89,25 +89,11 @@ impl ServerState {
 pub(crate) struct Handshake {
     pub(crate) options: Arc<ConnectConfig>,
     pub(crate) server: Arc<ServerState>,
-    expected: Expected,
-    replication: Option<Arc<Replication>>,
+    pub(crate) expected: Expected,
+    pub(crate) replication: Option<Arc<Replication>>,
 }
 
 impl Handshake {
-    pub(crate) fn new(
-        options: Arc<ConnectConfig>,
-        expected: Expected,
-        replication: Option<Arc<Replication>>,
-        server: Arc<ServerState>,
-    ) -> Self {
-        Self {
-            options,
-            server,
-            expected,
-            replication,
-        }
-    }
-
     /// Opens a connection on the current runtime.
     pub(crate) async fn open(
         self: &Arc<Self>,
@@ -387,12 +373,12 @@ mod tests {
     #[test]
     fn client_certificate_is_suggested_only_after_an_unexplained_disconnect() {
         let options = Arc::new(options(1, 1, None));
-        let handshake = Handshake::new(
-            Arc::clone(&options),
-            Expected::Standalone,
-            None,
-            ServerState::new(&options),
-        );
+        let handshake = Handshake {
+            options: Arc::clone(&options),
+            server: ServerState::new(&options),
+            expected: Expected::Standalone,
+            replication: None,
+        };
         let tls = ConnectionAddr::TcpTls {
             host: "shop".to_owned(),
             port: 1,

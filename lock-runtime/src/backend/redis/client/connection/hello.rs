@@ -27,27 +27,17 @@ impl Hello {
     /// Accepts a RESP3 map, or the flat list of names and values that RESP2 uses.
     pub(crate) fn parse(reply: &Value) -> Self {
         let mut hello = Self::default();
-        match reply {
-            Value::Map(pairs) => pairs
-                .iter()
-                .for_each(|(name, value)| hello.note(name, value)),
-            Value::Array(flat) => flat
-                .chunks_exact(2)
-                .for_each(|pair| hello.note(&pair[0], &pair[1])),
-            _ => {}
+        for (name, value) in reply.as_map_iter().into_iter().flatten() {
+            match (text(name), text(value)) {
+                (Some("mode"), Some("standalone")) => hello.mode = Some(ServerMode::Standalone),
+                (Some("mode"), Some("cluster")) => hello.mode = Some(ServerMode::Cluster),
+                (Some("mode"), Some("sentinel")) => hello.mode = Some(ServerMode::Sentinel),
+                (Some("role"), Some("master" | "primary")) => hello.role = Some(Role::Primary),
+                (Some("role"), Some("replica" | "slave")) => hello.role = Some(Role::Replica),
+                _ => {}
+            }
         }
         hello
-    }
-
-    fn note(&mut self, name: &Value, value: &Value) {
-        match (text(name), text(value)) {
-            (Some("mode"), Some("standalone")) => self.mode = Some(ServerMode::Standalone),
-            (Some("mode"), Some("cluster")) => self.mode = Some(ServerMode::Cluster),
-            (Some("mode"), Some("sentinel")) => self.mode = Some(ServerMode::Sentinel),
-            (Some("role"), Some("master" | "primary")) => self.role = Some(Role::Primary),
-            (Some("role"), Some("replica" | "slave")) => self.role = Some(Role::Replica),
-            _ => {}
-        }
     }
 }
 

@@ -32,7 +32,12 @@ async fn open(address: &ConnectionAddr, expected: Expected, replicas: Option<u32
         replicas.map(|wanted| Arc::new(Replication::new(wanted, Duration::from_secs(1))));
     let options = Arc::new(options(60_000, 60_000, None).with_hooks(Arc::<LockHooks>::default()));
     let server = ServerState::new(&options);
-    let handshake = Arc::new(Handshake::new(options, expected, replication, server));
+    let handshake = Arc::new(Handshake {
+        options,
+        server,
+        expected,
+        replication,
+    });
     handshake.open(address).await.unwrap()
 }
 

@@ -148,12 +148,12 @@ impl Node {
     ) -> Self {
         let server = ServerState::new(options);
         let lane = |replication| {
-            Arc::new(Handshake::new(
-                Arc::clone(options),
+            Arc::new(Handshake {
+                options: Arc::clone(options),
+                server: Arc::clone(&server),
                 expected,
                 replication,
-                Arc::clone(&server),
-            ))
+            })
         };
         let mut lanes = vec![lane(None)];
         if let Some((wanted, within)) = options.replicas() {
