@@ -171,10 +171,22 @@ async fn release_denied_by_acl_is_logged_immediately_and_later_acquisitions_fail
 /// so the process can fork safely.
 #[cfg(target_os = "linux")]
 fn is_background_thread_idle() -> bool {
+    thread_states().any(|state| state.contains("(lock-runtime) S"))
+}
+
+/// Like [`is_background_thread_idle`], for every thread except the current one.
+#[cfg(target_os = "linux")]
+fn are_other_threads_idle() -> bool {
+    thread_states()
+        .filter(|state| !state.contains(") S"))
+        .count()
+        == 1
+}
+
+#[cfg(target_os = "linux")]
+fn thread_states() -> impl Iterator<Item = String> {
     let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
-    let mut states =
-        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
-    states.any(|state| state.contains("(lock-runtime) S"))
+    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
 }
 
 #[cfg(target_os = "linux")]
@@ -224,4 +236,36 @@ async fn lock_is_renewed_and_released_after_a_fork() {
         std::process::exit(i32::from(std::panic::catch_unwind(run).is_err()))
     });
     assert_eq!(status.join().unwrap(), 0, "the child process failed");
+}
+
+/// The parent would take the reply to such a request for that of its own next one.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn forked_child_does_not_write_to_the_socket_of_its_parents_workers() {
+    if ran_in_separate_process().await {
+        return;
+    }
+    let server = RedisServer::start().await;
+    let url = server.url();
+    let parent = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let locks = runtime.block_on(patient().connect(&url)).unwrap();
+        let plain_call = async || {
+            let guard = locks.lock("plain", TTL).acquire().await?;
+            Ok::<_, lock_runtime::LockError>(guard.release().await)
+        };
+        runtime.block_on(plain_call()).unwrap();
+        while !are_other_threads_idle() {
+            std::thread::yield_now();
+        }
+        let fork::Fork::Parent(child) = fork::fork().unwrap() else {
+            let mut call = Box::pin(plain_call());
+            let is_pending = runtime
+                .block_on(async { futures_util::FutureExt::now_or_never(&mut call).is_none() });
+            std::process::exit(i32::from(!is_pending));
+        };
+        assert_eq!(fork::waitpid(child).unwrap(), 0);
+        runtime.block_on(plain_call())
+    });
+    assert_eq!(parent.join().unwrap().unwrap(), ReleaseOutcome::Released);
 }

@@ -251,7 +251,11 @@ impl Pipeliner {
         };
         queue.push(command, Recipient::Sink(sink), None);
         drop(queue);
-        self.wake_when_idle();
+        if let Some(task) = self.shared.task.get() {
+            // The first poll of `yield_now` hands the waker to the scheduler. Outside the runtime's
+            // threads, it wakes the task now.
+            let _pending = pin!(yield_now()).poll(&mut Context::from_waker(task));
+        }
     }
 
     /// Sends a command that sets up or maintains the connection. Its reply does not count as a sign
@@ -305,28 +309,21 @@ impl Pipeliner {
         }
     }
 
-    /// Wakes the task when this thread has nothing else to do, or now if it is not one of the
-    /// runtime's threads.
-    fn wake_when_idle(&self) {
-        if let Some(task) = self.shared.task.get() {
-            // The first poll of `yield_now` hands the waker to the scheduler.
-            let _pending = pin!(yield_now()).poll(&mut Context::from_waker(task));
-        }
-    }
-
     /// Writes the queue on this thread. The task takes over if the socket is busy, full or broken.
+    ///
+    /// It also writes for a caller in `block_on` beside workers. That caller may be a forked child,
+    /// which has no workers and must not use its parent's socket. And the wake-up makes another
+    /// worker poll for I/O, if the one that last did so is blocked.
     fn write_now(&self) {
-        let is_written = self.shared.task.get().is_some_and(|task| {
+        let may_write = try_id().is_some() || self.health().runtime.runtime_flavor() != MultiThread;
+        let task = self.shared.task.get().filter(|_| may_write);
+        let is_written = task.is_some_and(|task| {
             let cx = &mut Context::from_waker(task);
             let output = self.shared.output.try_lock();
             output.is_ok_and(|output| matches!(self.shared.write(output, cx), Poll::Ready(Ok(()))))
         });
         if !is_written {
             self.wake(lock(&self.shared.queue));
-        } else if try_id().is_none() && self.health().runtime.runtime_flavor() == MultiThread {
-            // The worker that last polled for I/O may be blocked. A caller in a task leaves its
-            // worker free to take over, but one in `block_on` has to wake another.
-            self.wake_when_idle();
         }
     }
 }
