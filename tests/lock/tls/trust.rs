@@ -54,27 +54,37 @@ async fn assert_all_connected(locks: &LockManager) {
     .await;
 }
 
+/// Runs a test in a child process whose `SSL_CERT_FILE` does not exist yet. Returns `false` in that
+/// process.
+async fn ran_with_its_own_roots(test: &str) -> bool {
+    if is_alone() {
+        return false;
+    }
+    let directory = temp_dir();
+    let roots = directory.path().join("roots.pem");
+    let variables = [
+        ("SSL_CERT_FILE", roots.to_str().unwrap()),
+        ("SSL_CERT_DIR", directory.path().to_str().unwrap()),
+    ];
+    let child = Process::of_this_test(&format!("{}::{test}", module_path!()), &variables);
+    let status = child.wait(PATIENCE * 10).await;
+    assert!(status.success(), "{:#?}", child.lines());
+    child.wait_for_line("test result: ok. 1 passed").await;
+    true
+}
+
+fn set_system_root(authority: &Authority) {
+    std::fs::write(std::env::var("SSL_CERT_FILE").unwrap(), authority.pem()).unwrap();
+}
+
 #[tokio::test]
 async fn system_roots_are_trusted_with_every_tls_feature() {
-    if !is_alone() {
-        let directory = temp_dir();
-        let roots = directory.path().join("roots.pem");
-        let test = concat!(
-            module_path!(),
-            "::system_roots_are_trusted_with_every_tls_feature"
-        );
-        let child = Process::of_this_test(test, &[("SSL_CERT_FILE", roots.to_str().unwrap())]);
-        assert!(
-            child.wait(PATIENCE * 10).await.success(),
-            "{:#?}",
-            child.lines()
-        );
-        child.wait_for_line("test result: ok. 1 passed").await;
+    if ran_with_its_own_roots("system_roots_are_trusted_with_every_tls_feature").await {
         return;
     }
     let authority = Authority::new();
     let other = Authority::new();
-    std::fs::write(std::env::var("SSL_CERT_FILE").unwrap(), authority.pem()).unwrap();
+    set_system_root(&authority);
     let client = authority.certificate(&["client"]);
     let tls = Tls::new().client_pem(client.pem, client.key);
 
@@ -106,23 +116,33 @@ async fn system_roots_are_trusted_with_every_tls_feature() {
     assert_all_connected(&locks).await;
 }
 
+#[tokio::test]
+async fn root_that_is_installed_after_the_manager_was_created_is_trusted() {
+    let test = "root_that_is_installed_after_the_manager_was_created_is_trusted";
+    if ran_with_its_own_roots(test).await {
+        return;
+    }
+    set_system_root(&Authority::new());
+    let authority = Authority::new();
+    let server = TlsServer::start(&authority, &NAMES, false).await;
+    let client = authority.certificate(&["client"]);
+    let builder = patient().tls(Tls::new().client_pem(client.pem, client.key));
+    let locks = builder.connect_lazy(&server.url()).unwrap();
+    let error = locks.lock("a", TTL).acquire().await.unwrap_err();
+    assert_mentions(&error, UNKNOWN_CA);
+
+    set_system_root(&authority);
+    eventually("the manager connects", PATIENCE, async || {
+        locks.lock("a", TTL).acquire().await.is_ok()
+    })
+    .await;
+}
+
 /// No test has a certificate from a public CA. But a client checks the signature only if it knows
 /// the issuer.
 #[tokio::test]
-async fn rustls_uses_bundled_roots_only_on_a_system_without_any() {
-    if !is_alone() {
-        let directory = temp_dir();
-        let roots = directory.path().join("roots.pem");
-        let test = concat!(
-            module_path!(),
-            "::rustls_uses_bundled_roots_only_on_a_system_without_any"
-        );
-        let variables = [
-            ("SSL_CERT_FILE", roots.to_str().unwrap()),
-            ("SSL_CERT_DIR", directory.path().to_str().unwrap()),
-        ];
-        let child = Process::of_this_test(test, &variables);
-        child.wait_for_line("test result: ok. 1 passed").await;
+async fn roots_from_the_environment_replace_the_bundled_ones() {
+    if ran_with_its_own_roots("roots_from_the_environment_replace_the_bundled_ones").await {
         return;
     }
     let server = TlsServer::start(&Authority::named_like_a_public_root(), &NAMES, false).await;
@@ -132,8 +152,7 @@ async fn rustls_uses_bundled_roots_only_on_a_system_without_any() {
         return;
     }
     assert_mentions(&error, &["BadSignature"]);
-    let roots = std::env::var("SSL_CERT_FILE").unwrap();
-    std::fs::write(roots, Authority::new().pem()).unwrap();
+    set_system_root(&Authority::new());
     let error = patient().connect(&server.url()).await.unwrap_err();
     assert_mentions(&error, UNKNOWN_CA);
 }

@@ -50,8 +50,8 @@ pub struct Tls {
 
 impl Tls {
     /// Creates settings that trust the system's CA certificates and send no client certificate.
-    /// With rustls, `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's certificates, and
-    /// Mozilla's are used if there are none. A manager reads them once, when it is created.
+    /// With rustls, a bundled copy of Mozilla's certificates is trusted too, and `SSL_CERT_FILE`
+    /// and `SSL_CERT_DIR` replace both.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -131,11 +131,37 @@ pub(crate) struct Transport {
 
 /// What the servers of one manager are verified against.
 struct Trust {
+    tls: Tls,
     /// Shared by all connections, because building it reads the system's certificates.
-    connector: Connector,
+    connector: Mutex<Arc<Connector>>,
     url_hosts: Vec<String>,
     /// The name in the certificate of the latest server that was announced by its IP address.
     latest_name: Mutex<String>,
+}
+
+impl Trust {
+    /// Makes a handshake. If the system's certificates do not vouch for the server, reads them again
+    /// and repeats it, because they may have been updated.
+    async fn handshake<F: Future<Output = io::Result<TcpStream>>>(
+        &self,
+        name: &str,
+        connect: impl Fn() -> F,
+    ) -> io::Result<Stream> {
+        let used = Arc::clone(&lock(&self.connector));
+        match used.connect(name, connect().await?).await {
+            Err(error) if self.tls.ca.is_none() && is_untrusted(&error) => {}
+            result => return result,
+        }
+        let fresh = {
+            let mut current = lock(&self.connector);
+            // Concurrent handshakes share one read.
+            if Arc::ptr_eq(&current, &used) {
+                *current = Arc::new(Connector::new(&self.tls).map_err(io::Error::other)?);
+            }
+            Arc::clone(&current)
+        };
+        fresh.connect(name, connect().await?).await
+    }
 }
 
 impl From<Tls> for Transport {
@@ -156,7 +182,8 @@ impl Transport {
             tls.check()?;
             let servers = address.servers().iter();
             transport.trust = Some(Arc::new(Trust {
-                connector: Connector::new(&tls)?,
+                connector: Mutex::new(Arc::new(Connector::new(&tls)?)),
+                tls,
                 url_hosts: servers.map(|server| host_of(server.addr())).collect(),
                 latest_name: Mutex::default(),
             }));
@@ -184,7 +211,7 @@ impl Transport {
         let trust = self.trust.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
         if !is_ip(host) || trust.url_hosts.iter().any(|listed| listed == host) {
-            return trust.connector.connect(host, connect().await?).await;
+            return trust.handshake(host, &connect).await;
         }
         let mut names = vec![host];
         names.extend(
@@ -197,7 +224,7 @@ impl Transport {
         names.sort_by_cached_key(|name| *lock(&trust.latest_name) != *name);
         let mut mismatch = io::ErrorKind::InvalidData.into();
         for name in names {
-            match trust.connector.connect(name, connect().await?).await {
+            match trust.handshake(name, &connect).await {
                 Err(error) if is_wrong_name(&error) && name == host => mismatch = error,
                 Err(error) if is_wrong_name(&error) => {}
                 result => {
@@ -208,6 +235,10 @@ impl Transport {
         }
         Err(mismatch)
     }
+}
+
+fn is_untrusted(error: &io::Error) -> bool {
+    error.to_string().contains("certificate") && !is_wrong_name(error)
 }
 
 /// Recognizes the wordings of rustls, of OpenSSL and macOS, and of Windows.

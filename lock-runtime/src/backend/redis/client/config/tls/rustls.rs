@@ -1,7 +1,7 @@
 //! TLS with rustls. `native.rs` has the same interface.
 
-use std::io;
 use std::sync::Arc;
+use std::{env, io};
 
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -30,10 +30,8 @@ impl Connector {
             }
         } else if !tls.is_unverified {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            // A minimal container has no roots. The `redis` crate bundles the same ones on request.
-            if roots.is_empty() {
-                roots.roots = webpki_roots::TLS_SERVER_ROOTS.to_vec();
-            }
+            let are_chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"].map(env::var_os) != [None, None];
+            add_bundled_roots(&mut roots, are_chosen);
         }
         let client = tls.client.as_ref().map(|(chain, key)| {
             let parsed = certificates(chain)
@@ -52,6 +50,14 @@ impl Connector {
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let connector = self.0.clone().map_err(io::Error::other)?;
         connector.connect(name, socket).await
+    }
+}
+
+/// Adds Mozilla's roots, unless the operator has chosen others. An application may rely on getting
+/// them from the `redis` crate's feature `tls-rustls-webpki-roots`, which this crate cannot detect.
+fn add_bundled_roots(roots: &mut RootCertStore, are_chosen: bool) {
+    if !are_chosen || roots.is_empty() {
+        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
 }
 
@@ -129,5 +135,22 @@ impl ServerCertVerifier for AcceptAny {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn incomplete_system_store_gets_the_bundled_roots_unless_it_was_chosen() {
+        let [installed, missing, ..] = webpki_roots::TLS_SERVER_ROOTS else {
+            panic!("the bundle has several roots");
+        };
+        for are_chosen in [false, true] {
+            let mut store = RootCertStore::from_iter([installed.clone()]);
+            add_bundled_roots(&mut store, are_chosen);
+            assert_eq!(store.roots.contains(missing), !are_chosen);
+        }
     }
 }
