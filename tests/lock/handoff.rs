@@ -75,9 +75,9 @@ async fn local_handoff_costs_one_command() {
         .iter()
         .filter(|command| command.is_about_a_lock())
         .count();
-    // Five times per second, a release skips the hand-off so that other clients can acquire the
+    // Every 173 ms, a release skips the hand-off so that other clients can acquire the
     // lock. Each skipped hand-off costs one extra command.
-    let left_free = usize::try_from(began.elapsed().as_millis() / 200).unwrap() + 1;
+    let left_free = usize::try_from(began.elapsed().as_millis() / 173).unwrap() + 1;
     assert!(
         sent <= HOLDS * 11 / 10 + left_free,
         "{sent} commands for {HOLDS} acquisitions"

@@ -460,8 +460,9 @@ impl LockManagerBuilder {
     /// - The runtime that drives the connection must outlive the manager and must not be blocked,
     ///   because renewals use the same connection. The manager's own thread sends
     ///   `release = background` releases on it.
-    /// - The connection delivers no notifications. Waiters poll every 10 to 250 ms, and a deleted
-    ///   key is only noticed at the next renewal or at the local deadline.
+    /// - The connection delivers no notifications. Waiters poll every 10 to 250 ms, and
+    ///   `on_lost = cancel` every 750 ms. Other holders notice a deleted key at their next renewal
+    ///   or release.
     /// - The settings `replicas`, `credentials`, `address_map`, `tls` and `connect_timeout` have no
     ///   effect.
     pub fn build_on(

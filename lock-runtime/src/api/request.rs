@@ -56,14 +56,15 @@ impl LockRequest {
     /// The limit is honoured to within one round trip, and `Duration::MAX` means no limit. Waiting
     /// does not use up the ttl, which counts from the successful request.
     ///
-    /// By default the request does not wait. If another caller of this manager holds or awaits the
-    /// lock, it then fails with [`Busy`](crate::LockErrorKind::Busy) without contacting Redis.
+    /// By default the request does not wait. If another caller of this manager holds the lock
+    /// exclusively or awaits it, it then fails with [`Busy`](crate::LockErrorKind::Busy), usually
+    /// without contacting Redis.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.options.wait = wait;
         self
     }
 
-    /// Renews the lease every third of the ttl while the lock is held.
+    /// Renews the lease every quarter to third of the ttl while the lock is held.
     ///
     /// Renewal runs on a background thread, so it continues even if the holder blocks its own
     /// thread. A lock that is released before the first renewal costs no additional command.

@@ -251,7 +251,7 @@ impl Lease {
     }
 
     /// Returns the time until the local deadline, or zero if the lease is lost. `renew` resets it
-    /// after each third of the ttl.
+    /// every quarter to third of the ttl.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.request
