@@ -109,7 +109,9 @@ async fn release_dropped_before_its_reply_is_still_logged_as_released() {
         );
     }
     own.shutdown(PATIENCE).await.unwrap();
+    // The set-up loses locks under another prefix, to load the scripts.
     let mut losses = events.events();
+    losses.retain(|event| event.field("key").starts_with("lock:"));
     losses.retain(|event| ["expired", "held_by_other"].contains(&event.field("outcome")));
     assert!(losses.is_empty(), "{losses:?}");
 }
