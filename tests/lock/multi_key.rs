@@ -209,9 +209,13 @@ async fn waiter_wakes_when_the_blocking_key_is_released() {
                 .wait(PATIENCE)
                 .acquire(),
         );
-        let reads_holder = |command: &Executed| command.is("PTTL") && command.args[1] == "lock:b";
-        monitor.wait_for(|command| command.is("CLIENT")).await;
-        monitor.wait_for(reads_holder).await;
+        // The second attempt is the first that watches the key.
+        let mut attempts = 0;
+        let is_second_attempt = |command: &Executed| {
+            attempts += usize::from(command.is("PTTL") && command.args[1] == "lock:b");
+            attempts == 2
+        };
+        monitor.wait_for(is_second_attempt).await;
         held.release().await;
         drop(waiter.await.unwrap().unwrap());
     })
