@@ -191,11 +191,7 @@ impl Node {
             let is_current = self
                 .sentinels()
                 .is_none_or(|sentinels| sentinels.is_current(entry.confirmed, since));
-            if is_current {
-                entry.usable().cloned()
-            } else {
-                None
-            }
+            entry.usable().filter(|_| is_current).cloned()
         })?
     }
 

@@ -65,7 +65,10 @@ struct Attempts {
     /// When the attempt that is in progress must end.
     open_until: Option<Instant>,
     intervals: ConnectIntervals,
-    /// Set if the latest spare connection replied first.
+    /// The latest spare connection replied first.
+    has_replaced: bool,
+    /// When any spare connection last replied first. Later attempts leave this alone, because
+    /// another runtime can begin one just before its connection is closed.
     replaced_at: Option<Instant>,
 }
 
@@ -120,7 +123,7 @@ impl SpareBudget {
         let ends_at = now + interval.max(connect_timeout);
         state.next_at = Some(now + interval);
         state.open_until = Some(ends_at);
-        state.replaced_at = None;
+        state.has_replaced = false;
         Ok(ends_at)
     }
 
@@ -132,16 +135,20 @@ impl SpareBudget {
             .next_at
             .max(state.open_until)
             .is_some_and(|at| Instant::now() >= at + LONGEST_INTERVAL);
-        if is_rested || state.replaced_at.is_some() && !is_unproven {
+        if is_rested || state.has_replaced && !is_unproven {
+            let replaced_at = state.replaced_at;
             *state = Attempts::default();
+            state.replaced_at = replaced_at;
         }
     }
 
     fn note_replaced(&self) {
-        lock(&self.0).replaced_at = Some(Instant::now());
+        let mut state = lock(&self.0);
+        state.has_replaced = true;
+        state.replaced_at = Some(Instant::now());
     }
 
-    /// Returns when the latest spare connection replaced another one, if it did.
+    /// Returns when a spare connection last replaced another one.
     pub(super) fn replaced_at(&self) -> Option<Instant> {
         lock(&self.0).replaced_at
     }
@@ -279,5 +286,14 @@ mod tests {
         let budget = SpareBudget::default();
         let _open = budget.admit(SECOND * 10, &Urgency::default()).await;
         assert_eq!(delay(&budget, false).await.as_secs(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replacement_is_remembered_when_another_runtime_begins_an_attempt() {
+        let budget = SpareBudget::default();
+        budget.note_replaced();
+        budget.begin_silence(false);
+        let _attempt = budget.admit(SECOND, &Urgency::default()).await;
+        assert_eq!(budget.replaced_at(), Some(Instant::now()));
     }
 }
