@@ -619,6 +619,12 @@ pub(crate) fn is_before_redis_7() -> bool {
     is_before(7, 0)
 }
 
+/// Returns whether `min-replicas-to-write` also rejects the writes of a script.
+#[must_use]
+pub fn applies_min_replicas_to_scripts() -> bool {
+    (0..7).all(|patch| version() != format!("Redis 6.2.{patch}"))
+}
+
 fn is_before(major: u32, minor: u32) -> bool {
     let mut numbers = version()
         .split([' ', '.'])

@@ -522,13 +522,15 @@ async fn release_replay_retries_until_the_primary_accepts_writes() {
     dead.kill().await;
     replica.resume();
     cluster.promoted(replica).await;
-    eventually("the release is rejected", PATIENCE, async || {
-        let errors: String = replica.call(&["INFO", "errorstats"]).await;
-        // Before Redis 7, the rejection is counted as a script error.
-        errors.contains("NOREPLICAS") || errors.contains("errorstat_ERR")
-    })
-    .await;
-    assert!(replica_has_key().await);
+    if tests::server::applies_min_replicas_to_scripts() {
+        eventually("the release is rejected", PATIENCE, async || {
+            let errors: String = replica.call(&["INFO", "errorstats"]).await;
+            // Before Redis 7, the rejection is counted as a script error.
+            errors.contains("NOREPLICAS") || errors.contains("errorstat_ERR")
+        })
+        .await;
+        assert!(replica_has_key().await);
+    }
     dead.restart().await;
     eventually("the key is deleted", PATIENCE * 3, async || {
         !replica_has_key().await

@@ -245,7 +245,7 @@ async fn connect_checks_for_the_wait_command_and_unsafe_server_settings() {
     connect(0).await;
     let mut expected = vec!["unacknowledged"];
     // That setting suppresses the warning, except in versions that do not apply it to scripts.
-    if (0..7).any(|patch| tests::server::version() == format!("Redis 6.2.{patch}")) {
+    if !tests::server::applies_min_replicas_to_scripts() {
         expected.push("unacknowledged");
     }
     assert_eq!(warnings(), expected);
