@@ -350,7 +350,11 @@ impl ClusterSet {
         }
     }
 
-    /// Completes a slot migration.
+    /// Completes a slot migration, and waits until every running node knows the new owner.
+    ///
+    /// # Panics
+    ///
+    /// If the wait times out.
     pub async fn end_move(&self, slot: u16, from: &RedisServer, to: &RedisServer) {
         let number = slot.to_string();
         let id = self.id(to);
@@ -358,6 +362,22 @@ impl ClusterSet {
         for node in [to, from] {
             node.call::<()>(&["CLUSTER", "SETSLOT", &number, "NODE", id])
                 .await;
+        }
+        // The new owner has raised its epoch. A node that imports the slot before it has learned
+        // that epoch does not raise its own, and loses the slot when the announcement arrives.
+        let claim = to.call::<String>(&["CLUSTER", "NODES"]).await;
+        let claimed = epoch_of(&claim, id).expect("a node lists itself");
+        for node in self.running() {
+            eventually(
+                "the node knows the new owner of the slot",
+                CONVERGENCE_TIMEOUT,
+                async || {
+                    let known: String = node.call(&["CLUSTER", "NODES"]).await;
+                    epoch_of(&known, id) >= Some(claimed)
+                        && known.lines().find_map(|line| owner_port(line, slot)) == Some(to.port())
+                },
+            )
+            .await;
         }
     }
 
@@ -514,6 +534,12 @@ async fn start_with_args(args: &[&str]) -> RedisServer {
     })
     .await;
     server
+}
+
+/// Returns the configuration epoch of the node `id` in a reply to `CLUSTER NODES`.
+fn epoch_of(nodes: &str, id: &str) -> Option<u64> {
+    let line = nodes.lines().find(|line| line.starts_with(id))?;
+    line.split(' ').nth(6)?.parse().ok()
 }
 
 /// Returns the port of the node in a line of `CLUSTER NODES`, if that node owns the slot.
