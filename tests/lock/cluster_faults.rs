@@ -655,6 +655,30 @@ async fn lock_listing_is_marked_incomplete_if_a_node_is_down() {
     assert_eq!((found.locks.len(), found.are_all), (0, false));
 }
 
+/// A node that fails during the search is skipped like one that was down before. `list` fails only
+/// if no node replies (guarantee 4).
+#[tokio::test]
+async fn lock_listing_skips_a_node_that_fails_during_the_search() {
+    let cluster = ClusterSet::start_small().await;
+    let proxies = cluster.proxies();
+    let locks = connect_through(&proxies).await;
+    let name = key_in("a:", &(0..=1_000));
+    let guard = locks.lock(name, TTL).acquire().await.unwrap();
+    for fault in [Fault::CutRequest, Fault::HoldReply] {
+        let failing = proxies.for_node(&cluster.nodes()[1]);
+        failing.every("SCAN", fault);
+        let found = locks.list("*").within(PATIENCE).await.unwrap();
+        let keys: Vec<_> = found.locks.iter().map(|lock| &*lock.key).collect();
+        assert_eq!((keys, found.are_all), (vec![guard.key()], false));
+        failing.clear_faults();
+        failing.release();
+    }
+    for proxy in proxies.all() {
+        proxy.every("SCAN", Fault::CutRequest);
+    }
+    assert!(locks.list("*").await.unwrap_err().is_unavailable());
+}
+
 /// After a failover, the seed's name may lead to a healthy node (guarantee 9).
 #[tokio::test]
 async fn seed_that_keeps_loading_is_connected_again_for_the_slot_map() {

@@ -15,7 +15,7 @@ use super::command::LockCommand;
 use super::reply::time_left;
 use crate::backend::key_state::{Content, KeyState, Matches};
 use crate::backend::{InDoubt, LockTarget};
-use crate::types::error::StoreError;
+use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::holder::shown;
 use crate::types::options::Mode;
 use crate::types::util::OneOrMany;
@@ -90,6 +90,7 @@ impl RedisBackend {
             keys: Vec::new(),
             are_all,
         };
+        let mut reachable = servers.len();
         for router in servers {
             let client = Client {
                 router,
@@ -104,7 +105,16 @@ impl RedisBackend {
                     .arg(pattern)
                     .arg("COUNT")
                     .arg(SCAN_COUNT);
-                let reply = client.query(&scan, client.deadline()).await?;
+                let reply = match client.query(&scan, client.deadline()).await {
+                    // A Cluster node can fail while its connection still appears to be open.
+                    Err(error) if reachable > 1 && error.kind() != StoreErrorKind::Refused => {
+                        reachable -= 1;
+                        found.keys.truncate(start);
+                        found.are_all = false;
+                        break;
+                    }
+                    reply => reply?,
+                };
                 let (cursor, keys): (String, Vec<Vec<u8>>) =
                     redis::from_redis_value_ref(&reply.value)
                         .map_err(|_| unexpected(&reply.value))?;
