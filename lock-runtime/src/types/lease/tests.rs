@@ -118,6 +118,17 @@ async fn still_held_is_due_after_ten_ttls_and_then_at_each_doubling() {
     assert_eq!(due, [10, 20, 40]);
 }
 
+/// An abandoned lock is kept until the later of its expiry and the end of its retention.
+#[tokio::test(start_paused = true)]
+async fn only_a_retention_beyond_the_expiry_outlasts_the_lease() {
+    let lease = granted_lease(TTL);
+    assert!(!lease.is_retained_past_expiry());
+    lease.retention().add_nested(lease.expired_by());
+    assert!(!lease.is_retained_past_expiry());
+    lease.retention().add_nested(lease.now() + TTL * 2);
+    assert!(lease.is_retained_past_expiry());
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_unconfirmed_extension_matters_only_beyond_the_retention() {
     let lease = granted_lease(TTL);
