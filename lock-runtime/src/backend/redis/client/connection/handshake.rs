@@ -9,7 +9,7 @@ use futures_util::future::join3;
 use redis::{Cmd, ConnectionAddr, RedisError, Value};
 use tokio::time::{Instant, sleep};
 
-use super::hello::{Hello, Role, ServerMode};
+use super::hello::property;
 use super::login::{self, Greeting, LoggedIn};
 use super::pipeline::{Pipeliner, Setup};
 use super::replicas::Replication;
@@ -41,19 +41,19 @@ pub(crate) enum Expected {
 
 impl Expected {
     /// Rejects another kind of server. Properties that the server does not report are not checked.
-    fn check(self, hello: Hello) -> Result<(), StoreError> {
-        let (kind, text) = match (hello.mode, hello.role) {
+    fn check(self, hello: &Value) -> Result<(), StoreError> {
+        let (kind, text) = match (property(hello, "mode"), property(hello, "role")) {
             _ if self == Self::ClusterNode => return Ok(()),
-            (Some(ServerMode::Cluster), _) => (
+            (Some("cluster"), _) => (
                 StoreErrorKind::Configuration,
                 "this server is a node of a cluster: write redis+cluster:// instead of redis://",
             ),
-            (Some(ServerMode::Sentinel), _) => (
+            (Some("sentinel"), _) => (
                 StoreErrorKind::Configuration,
                 "this server is a Sentinel, which stores no keys: write redis+sentinel://host:26379/NAME, where NAME is \
                  the primary's name in the Sentinel configuration",
             ),
-            (_, Some(Role::Replica)) => (
+            (_, Some("replica" | "slave")) => (
                 StoreErrorKind::Refused,
                 "READONLY this server is a replica and cannot grant locks: connect to its primary, or write \
                  redis+sentinel://host:26379/NAME to find the primary through Sentinel",
@@ -195,7 +195,7 @@ impl Handshake {
         let (loaded, selected, ()) = join3(loading, selecting, self.subscribe(&connection)).await;
         let loaded = loaded?;
         let (loaded, probed) = loaded.split_at(probes_at);
-        let hello = loaded[0].as_ref().map(Hello::parse).unwrap_or_default();
+        let hello = loaded[0].as_ref().unwrap_or(&Value::Nil);
         self.expected
             .check(hello)
             .map_err(|error| error.at(address))?;

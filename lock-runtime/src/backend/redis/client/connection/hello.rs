@@ -2,43 +2,12 @@
 
 use redis::Value;
 
-/// A server's description of itself. The fields are `None` if the server or a proxy does not report
-/// them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Hello {
-    pub(crate) mode: Option<ServerMode>,
-    pub(crate) role: Option<Role>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServerMode {
-    Standalone,
-    Cluster,
-    Sentinel,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    Primary,
-    Replica,
-}
-
-impl Hello {
-    /// Accepts a RESP3 map, or the flat list of names and values that RESP2 uses.
-    pub(crate) fn parse(reply: &Value) -> Self {
-        let mut hello = Self::default();
-        for (name, value) in reply.as_map_iter().into_iter().flatten() {
-            match (text(name), text(value)) {
-                (Some("mode"), Some("standalone")) => hello.mode = Some(ServerMode::Standalone),
-                (Some("mode"), Some("cluster")) => hello.mode = Some(ServerMode::Cluster),
-                (Some("mode"), Some("sentinel")) => hello.mode = Some(ServerMode::Sentinel),
-                (Some("role"), Some("master" | "primary")) => hello.role = Some(Role::Primary),
-                (Some("role"), Some("replica" | "slave")) => hello.role = Some(Role::Replica),
-                _ => {}
-            }
-        }
-        hello
-    }
+/// Returns a property of the server, or `None` if the server or a proxy does not report it.
+///
+/// Accepts a RESP3 map, or the flat list of names and values that RESP2 uses.
+pub(crate) fn property<'a>(reply: &'a Value, name: &str) -> Option<&'a str> {
+    let mut properties = reply.as_map_iter()?;
+    text(properties.find(|(key, _)| text(key) == Some(name))?.1)
 }
 
 fn text(value: &Value) -> Option<&str> {
@@ -55,35 +24,15 @@ mod tests {
 
     #[test]
     fn parses_maps_and_flat_lists() {
-        let bulk = |text: &str| Value::BulkString(text.as_bytes().to_vec());
-        let replica = Hello {
-            mode: Some(ServerMode::Standalone),
-            role: Some(Role::Replica),
-        };
-        let map = vec![
-            (bulk("role"), bulk("replica")),
-            (bulk("mode"), bulk("standalone")),
-        ];
-        assert_eq!(Hello::parse(&Value::Map(map)), replica);
-        let list = [
-            bulk("proto"),
-            Value::Int(2),
-            bulk("mode"),
-            bulk("cluster"),
-            bulk("role"),
-            bulk("master"),
-        ];
-        let primary = Hello {
-            mode: Some(ServerMode::Cluster),
-            role: Some(Role::Primary),
-        };
-        assert_eq!(Hello::parse(&Value::Array(list.to_vec())), primary);
-        assert_eq!(Hello::parse(&Value::Okay), Hello::default());
-    }
-
-    #[test]
-    fn parses_simple_strings() {
-        let answer = redis::parse_redis_value(b"%1\r\n+role\r\n+replica\r\n").unwrap();
-        assert_eq!(Hello::parse(&answer).role, Some(Role::Replica));
+        for reply in [
+            "%2\r\n$5\r\nproto\r\n:3\r\n$4\r\nrole\r\n$7\r\nreplica\r\n",
+            "*4\r\n$5\r\nproto\r\n:2\r\n$4\r\nrole\r\n$7\r\nreplica\r\n",
+            "%1\r\n+role\r\n+replica\r\n",
+        ] {
+            let reply = redis::parse_redis_value(reply.as_bytes()).unwrap();
+            assert_eq!(property(&reply, "role"), Some("replica"));
+            assert_eq!(property(&reply, "mode"), None);
+        }
+        assert_eq!(property(&Value::Okay, "role"), None);
     }
 }

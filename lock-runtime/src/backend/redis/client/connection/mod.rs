@@ -17,7 +17,7 @@ pub(crate) mod exchange;
 pub(crate) mod external;
 pub(crate) mod handshake;
 pub(crate) mod health;
-pub(crate) mod hello;
+mod hello;
 pub(crate) mod login;
 pub(crate) mod owned;
 pub(crate) mod pipeline;
