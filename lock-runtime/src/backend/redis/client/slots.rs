@@ -1,7 +1,5 @@
 //! Redis Cluster hash slots.
 
-use std::sync::LazyLock;
-
 use crate::types::key::hash_tag;
 
 pub(crate) const SLOTS: u16 = 16_384;
@@ -15,26 +13,15 @@ pub(crate) fn hash_slot(key: &str) -> u16 {
     crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOTS
 }
 
-/// Computes CRC-16/XMODEM.
+/// Computes CRC-16/XMODEM, one byte at a time. The shifts are the terms of its polynomial,
+/// x^16 + x^12 + x^5 + 1.
 fn crc16(bytes: &[u8]) -> u16 {
-    let remainders = REMAINDERS.as_slice();
     bytes.iter().fold(0, |crc, byte| {
-        (crc << 8) ^ remainders[usize::from((crc >> 8) ^ u16::from(*byte))]
+        let dividend = (crc >> 8) ^ u16::from(*byte);
+        let quotient = dividend ^ (dividend >> 4);
+        (crc << 8) ^ (quotient << 12) ^ (quotient << 5) ^ quotient
     })
 }
-
-static REMAINDERS: LazyLock<Vec<u16>> = LazyLock::new(|| {
-    let divide = |crc: u16, _| {
-        if crc & 0x8000 == 0 {
-            crc << 1
-        } else {
-            (crc << 1) ^ 0x1021
-        }
-    };
-    (0..256)
-        .map(|byte| (0..8).fold(byte << 8, divide))
-        .collect()
-});
 
 /// Returns a key with this prefix in the same slot as `key`.
 pub(crate) fn same_slot(prefix: &str, key: &str) -> String {
@@ -48,6 +35,14 @@ pub(crate) fn same_slot(prefix: &str, key: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checksum_matches_bitwise_division() {
+        let divide = |crc: u16, _| (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 };
+        for input in 0..=u16::MAX {
+            assert_eq!(crc16(&input.to_be_bytes()), (0..16).fold(input, divide));
+        }
+    }
 
     #[test]
     fn slots_match_the_cluster_specification() {
