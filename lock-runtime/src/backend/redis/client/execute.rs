@@ -51,7 +51,7 @@ use super::connection::{Connection, Waited};
 use super::encoded::Encoded;
 use super::error::{self, Failure};
 use super::request_log::{RequestLog, Unlogged};
-use super::router::{Retry, Route, Router};
+use super::router::{Route, Router};
 use super::script::{By, NO_OP};
 use super::script_access;
 use super::timeout::Deadline;
@@ -536,10 +536,8 @@ impl Client {
         // An attempt that starts just before the deadline would replace this error with a timeout.
         let time_to_reply = self.timeout_of(call) / 10;
         let has_time = |pause| Instant::now() + pause + time_to_reply < call.deadline.at();
-        match self.router.on_error(route, from, error) {
-            Retry::After(pause) if pause.is_zero() || has_time(pause) => Some(pause),
-            _ => None,
-        }
+        let pause = self.router.on_error(route, from, error)?;
+        (pause.is_zero() || has_time(pause)).then_some(pause)
     }
 
     /// Prepares another attempt after a connection has failed without a reply, or returns the

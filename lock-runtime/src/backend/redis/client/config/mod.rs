@@ -250,14 +250,11 @@ impl ConnectConfig {
 
     /// Returns the address of a server that another one has announced. It uses TLS if the URL does.
     pub(crate) fn announced(&self, host: String, port: u16) -> ConnectionAddr {
-        let map = self.settings.address_map.as_ref();
-        // A panic in the application's function must not stop the task that follows failovers.
-        let mapped = map.map(|map| catch_unwind(AssertUnwindSafe(|| map(&host, port))));
-        let (host, port) = match mapped {
-            None => (host, port),
-            Some(Ok(mapped)) => mapped,
+        let (host, port) = match &self.settings.address_map {
+            // A panic in the application's function must not stop the task that follows failovers.
             // Port 0 is unreachable. The untranslated address could belong to a different server.
-            Some(Err(_)) => (host, 0),
+            Some(map) => catch_unwind(AssertUnwindSafe(|| map(&host, port))).unwrap_or((host, 0)),
+            None => (host, port),
         };
         match self.info.addr() {
             ConnectionAddr::TcpTls { .. } => ConnectionAddr::TcpTls {

@@ -66,14 +66,12 @@ impl Drop for BreakerTrial<'_> {
 
 impl Replication {
     pub(crate) fn new(wanted: u32, within: Duration) -> Self {
-        let failures = AtomicU32::new(0);
-        let is_trying = AtomicBool::new(false);
         Self {
             wanted,
             within,
-            failures,
+            failures: AtomicU32::new(0),
             failed_at: Mutex::default(),
-            is_trying,
+            is_trying: AtomicBool::new(false),
         }
     }
 

@@ -66,12 +66,6 @@ impl Route {
     }
 }
 
-/// Whether to retry after an error reply.
-pub(crate) enum Retry {
-    No,
-    After(Duration),
-}
-
 impl From<Node> for Router {
     fn from(node: Node) -> Self {
         Self::Single(Arc::new(node))
@@ -134,17 +128,18 @@ impl Router {
         })
     }
 
-    /// Decides whether to retry after an error reply, and updates the route.
+    /// Updates the route after an error reply. Returns the pause before a retry, or `None` for no
+    /// retry.
     pub(crate) fn on_error(
         &self,
         route: &mut Route,
         from: &Connection,
         error: &RedisError,
-    ) -> Retry {
+    ) -> Option<Duration> {
         let node = match self {
             Self::Single(node) => node,
             Self::Cluster(cluster) => return cluster.on_error(route, from, error),
-            Self::External(_) => return Retry::No,
+            Self::External(_) => return None,
         };
         // After a failover the same name may lead to another server, so reconnect once.
         let is_wrong_server = error::classify(error) == ErrorClass::WrongServer;
@@ -157,9 +152,9 @@ impl Router {
                 node.note_failed_switch();
             }
         } else if (is_wrong_server || is_stuck_loading) && node.close_wrong_server(from) {
-            return Retry::After(Duration::ZERO);
+            return Some(Duration::ZERO);
         }
-        Retry::No
+        None
     }
 
     /// Reacts to a closed connection, which may mean that the topology has changed.

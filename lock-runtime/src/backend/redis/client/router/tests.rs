@@ -72,7 +72,7 @@ async fn only_wrong_server_errors_close_the_connection() {
             .await
             .unwrap();
         let next = router.on_error(&mut route, &connection, &error(reply));
-        assert_eq!(matches!(next, Retry::After(_)), is_left, "{reply}");
+        assert_eq!(next.is_some(), is_left, "{reply}");
         assert_eq!(
             router.ready(&route, &Handle::current()).is_none(),
             is_left,

@@ -96,18 +96,9 @@ impl SlotMap {
 
     /// Removes the nodes that own no slot.
     fn forget_idle_nodes(&mut self) {
-        let owners = &self.owners;
-        let mut last: Option<&Arc<Node>> = None;
-        let mut busy: Vec<*const Node> = Vec::new();
-        for owner in owners.iter().flatten() {
-            // Adjacent slots usually have the same owner.
-            if last.is_none_or(|last| !Arc::ptr_eq(last, owner))
-                && !busy.contains(&Arc::as_ptr(owner))
-            {
-                busy.push(Arc::as_ptr(owner));
-            }
-            last = Some(owner);
-        }
+        let mut busy: Vec<_> = self.owners.iter().flatten().map(Arc::as_ptr).collect();
+        // Adjacent slots usually have the same owner.
+        busy.dedup();
         self.nodes
             .retain(|_, node| busy.contains(&Arc::as_ptr(node)));
     }

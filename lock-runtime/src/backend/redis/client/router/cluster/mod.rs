@@ -34,8 +34,8 @@ use crate::backend::redis::client::connection::handshake::Expected;
 use crate::backend::redis::client::connection::replicas::Lane;
 use crate::backend::redis::client::error;
 use crate::backend::redis::client::hooks::ServerObserver;
+use crate::backend::redis::client::router::Route;
 use crate::backend::redis::client::router::node::{Endpoint, Node};
-use crate::backend::redis::client::router::{Retry, Route};
 use crate::backend::redis::client::slots::{Slot, hash_slot};
 use crate::backend::redis::client::timeout::{Deadline, await_until};
 use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
@@ -260,31 +260,27 @@ impl Cluster {
             .collect()
     }
 
+    /// See [`Router::on_error`](super::Router::on_error).
     pub(crate) fn on_error(
         self: &Arc<Self>,
         route: &mut Route,
         connection: &Connection,
         error: &RedisError,
-    ) -> Retry {
+    ) -> Option<Duration> {
         route.importing = None;
         let kind = match error.kind() {
             _ if error::is_cluster_down(error) => ServerErrorKind::ClusterDown,
             ErrorKind::Server(kind) => kind,
-            _ => return Retry::No,
+            _ => return None,
         };
         match kind {
             ServerErrorKind::Moved | ServerErrorKind::Ask => {
                 route.hops = route.hops.saturating_add(1);
-                let target = error
-                    .redirect_node()
-                    .and_then(|(address, _)| parse_address(address));
-                let Some(target) = target else {
-                    return Retry::No;
-                };
+                let target = parse_address(error.redirect_node()?.0)?;
                 if target.0 == NO_NAME && kind == ServerErrorKind::Moved {
                     route.hops = 0;
                     self.refresh_soon();
-                    return Retry::After(PAUSE);
+                    return Some(PAUSE);
                 }
                 let mut map = self.map();
                 let node = self.node(&mut map, target, connection.address());
@@ -296,7 +292,7 @@ impl Cluster {
                     self.refresh_soon();
                 }
                 // At the end of a migration, two nodes can redirect to each other for a moment.
-                Retry::After(if route.hops > IMMEDIATE_REDIRECTS {
+                Some(if route.hops > IMMEDIATE_REDIRECTS {
                     PAUSE
                 } else {
                     Duration::ZERO
@@ -304,7 +300,7 @@ impl Cluster {
             }
             ServerErrorKind::TryAgain => {
                 route.hops = 0;
-                Retry::After(PAUSE)
+                Some(PAUSE)
             }
             // A node that loads its data for a long time is replaced, like one that is down.
             ServerErrorKind::ClusterDown
@@ -314,9 +310,9 @@ impl Cluster {
                 route.hops = 0;
                 self.suspects.note(connection.address());
                 self.refresh_soon();
-                Retry::After(PAUSE)
+                Some(PAUSE)
             }
-            _ => Retry::No,
+            _ => None,
         }
     }
 

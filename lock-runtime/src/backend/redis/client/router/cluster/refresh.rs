@@ -23,7 +23,7 @@ use crate::backend::redis::client::connection::replicas::Lane;
 use crate::backend::redis::client::encoded::command;
 use crate::backend::redis::client::error::Failure;
 use crate::backend::redis::client::router::node::Node;
-use crate::backend::redis::client::router::{Retry, Route, Router};
+use crate::backend::redis::client::router::{Route, Router};
 use crate::backend::redis::client::slots::Slot;
 use crate::backend::redis::client::timeout::Deadline;
 use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
@@ -146,10 +146,7 @@ async fn query_slots(node: &Arc<Node>, mut deadline: Deadline) -> Result<Value, 
         let waited = connection.wait(reply, Instant::now(), deadline.timeout(), deadline.at());
         match waited.await {
             Waited::Done(Err(Failure::Reply(error)))
-                if matches!(
-                    router.on_error(&mut route, &connection, &error),
-                    Retry::After(_)
-                ) => {}
+                if router.on_error(&mut route, &connection, &error).is_some() => {}
             Waited::Done(Err(Failure::Closed(_))) | Waited::GivenUp if !is_resent => {
                 is_resent = true;
             }

@@ -40,7 +40,7 @@ fn route(key: &str) -> Route {
 
 /// Returns the pause and the next node after this error reply.
 fn follow(cluster: &Arc<Cluster>, route: &mut Route, reply: &str) -> (Duration, String) {
-    let Retry::After(pause) = cluster.on_error(route, &unused_connection(), &error(reply)) else {
+    let Some(pause) = cluster.on_error(route, &unused_connection(), &error(reply)) else {
         panic!("{reply}")
     };
     (pause, cluster.next_server(route).unwrap().name())
