@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, DnValue, IsCa,
-    KeyPair, KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
+    KeyUsagePurpose, date_time_ymd,
 };
 use tempfile::TempDir;
 
@@ -45,20 +45,6 @@ impl Authority {
         // look self-signed.
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let name = format!("authority {number} of the tests");
-        Self::named(&[(DnType::CommonName, &name)])
-    }
-
-    /// Creates a CA that has the name of a public root, but another key.
-    #[must_use]
-    pub fn named_like_a_public_root() -> Self {
-        Self::named(&[
-            (DnType::CountryName, "US"),
-            (DnType::OrganizationName, "Amazon"),
-            (DnType::CommonName, "Amazon Root CA 3"),
-        ])
-    }
-
-    fn named(parts: &[(DnType, &str)]) -> Self {
         let mut params =
             CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -67,10 +53,7 @@ impl Authority {
             KeyUsagePurpose::DigitalSignature,
         ];
         params.distinguished_name = DistinguishedName::new();
-        for (kind, text) in parts {
-            let text = DnValue::PrintableString((*text).try_into().expect("the name is printable"));
-            params.distinguished_name.push(kind.clone(), text);
-        }
+        params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().expect("failed to generate a key");
         Self {
             issuer: CertifiedIssuer::self_signed(params, key)

@@ -1,6 +1,7 @@
 //! TLS and credentials: private certificate authorities, client certificates, password rotation and
 //! their error messages.
 
+mod redis_features;
 mod trust;
 
 use std::sync::Arc;

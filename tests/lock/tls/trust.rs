@@ -7,7 +7,7 @@ use tests::temp_dir;
 
 use super::*;
 
-async fn lock_and_release(locks: &LockManager, key: &str) {
+pub(super) async fn lock_and_release(locks: &LockManager, key: &str) {
     assert_eq!(
         locks
             .lock(key, TTL)
@@ -54,32 +54,37 @@ async fn assert_all_connected(locks: &LockManager) {
     .await;
 }
 
-/// Runs a test in a child process whose `SSL_CERT_FILE` does not exist yet. Returns `false` in that
-/// process.
-async fn ran_with_its_own_roots(test: &str) -> bool {
+/// Runs this test in a child process whose `SSL_CERT_FILE` does not exist yet, and whose
+/// `BUNDLED_ROOT_FILE` it may overwrite. Returns `false` in that process.
+pub(super) async fn ran_with_its_own_roots() -> bool {
     if is_alone() {
         return false;
     }
     let directory = temp_dir();
     let roots = directory.path().join("roots.pem");
+    let bundled_directory = temp_dir();
+    let bundled = bundled_directory.path().join("root.pem");
+    std::fs::write(&bundled, Authority::new().pem()).unwrap();
     let variables = [
+        ("BUNDLED_ROOT_FILE", bundled.to_str().unwrap()),
         ("SSL_CERT_FILE", roots.to_str().unwrap()),
         ("SSL_CERT_DIR", directory.path().to_str().unwrap()),
     ];
-    let child = Process::of_this_test(&format!("{}::{test}", module_path!()), &variables);
+    let test = format!("crate::{}", std::thread::current().name().unwrap());
+    let child = Process::of_this_test(&test, &variables);
     let status = child.wait(PATIENCE * 10).await;
     assert!(status.success(), "{:#?}", child.lines());
     child.wait_for_line("test result: ok. 1 passed").await;
     true
 }
 
-fn set_system_root(authority: &Authority) {
+pub(super) fn set_system_root(authority: &Authority) {
     std::fs::write(std::env::var("SSL_CERT_FILE").unwrap(), authority.pem()).unwrap();
 }
 
 #[tokio::test]
 async fn system_roots_are_trusted_with_every_tls_feature() {
-    if ran_with_its_own_roots("system_roots_are_trusted_with_every_tls_feature").await {
+    if ran_with_its_own_roots().await {
         return;
     }
     let authority = Authority::new();
@@ -118,8 +123,7 @@ async fn system_roots_are_trusted_with_every_tls_feature() {
 
 #[tokio::test]
 async fn root_that_is_installed_after_the_manager_was_created_is_trusted() {
-    let test = "root_that_is_installed_after_the_manager_was_created_is_trusted";
-    if ran_with_its_own_roots(test).await {
+    if ran_with_its_own_roots().await {
         return;
     }
     set_system_root(&Authority::new());
@@ -136,25 +140,6 @@ async fn root_that_is_installed_after_the_manager_was_created_is_trusted() {
         locks.lock("a", TTL).acquire().await.is_ok()
     })
     .await;
-}
-
-/// No test has a certificate from a public CA. But a client checks the signature only if it knows
-/// the issuer.
-#[tokio::test]
-async fn roots_from_the_environment_replace_the_bundled_ones() {
-    if ran_with_its_own_roots("roots_from_the_environment_replace_the_bundled_ones").await {
-        return;
-    }
-    let server = TlsServer::start(&Authority::named_like_a_public_root(), &NAMES, false).await;
-    let error = patient().connect(&server.url()).await.unwrap_err();
-    // OpenSSL has no bundled roots, and reads its own directory in any case.
-    if error.to_string().contains("certificate verify failed") {
-        return;
-    }
-    assert_mentions(&error, &["BadSignature"]);
-    set_system_root(&Authority::new());
-    let error = patient().connect(&server.url()).await.unwrap_err();
-    assert_mentions(&error, UNKNOWN_CA);
 }
 
 #[tokio::test]

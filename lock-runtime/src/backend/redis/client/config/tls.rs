@@ -1,25 +1,26 @@
 //! TLS settings, and the names that a server's certificate may have.
 
-#[cfg_attr(
-    any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"),
-    path = "tls/rustls.rs"
-)]
-#[cfg_attr(
-    not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")),
-    path = "tls/native.rs"
-)]
-mod library;
+#[cfg(not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")))]
+mod native;
+mod rustls;
+mod webpki_roots;
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
+use redis::aio::AsyncStream;
 use tokio::net::TcpStream;
 
+#[cfg(not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")))]
+use self::native::Connector;
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
+use self::rustls::Connector;
 use super::address::{Address, configuration, host_of};
 use crate::types::error::StoreError;
 use crate::types::util::lock;
-use library::{Connector, Stream};
+
+type Stream = Box<dyn AsyncStream + Send + Unpin>;
 
 const BAD_CA: &str = "the CA certificate";
 const BAD_CLIENT: &str = "the client certificate or its private key";
@@ -50,8 +51,7 @@ pub struct Tls {
 
 impl Tls {
     /// Creates settings that trust the system's CA certificates and send no client certificate.
-    /// With rustls, a bundled copy of Mozilla's certificates is trusted too, and `SSL_CERT_FILE`
-    /// and `SSL_CERT_DIR` replace both.
+    /// With rustls, `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's certificates.
     #[must_use]
     pub fn new() -> Self {
         Self::default()

@@ -1,25 +1,32 @@
-//! TLS with the system's library. `rustls.rs` has the same interface.
+//! TLS with the system's library.
 
 use std::io;
 
+use redis::{Client, ClientTlsConfig, TlsCertificates};
 use tokio::net::TcpStream;
 use tokio_native_tls::TlsConnector;
 use tokio_native_tls::native_tls::{self, Certificate, Identity};
 
-use super::{BAD_CA, BAD_CLIENT, Tls, unusable};
+use super::{BAD_CA, BAD_CLIENT, Stream, Tls, rustls, unusable};
 use crate::backend::redis::client::config::address::configuration;
 use crate::types::error::StoreError;
-
-pub(crate) type Stream = tokio_native_tls::TlsStream<TcpStream>;
 
 /// The start of the only private key format that the system's library accepts.
 const PKCS8: &[u8] = b"-----BEGIN PRIVATE KEY-----";
 
-/// An error, such as a key that does not match its certificate, is reported by each connection.
-pub(super) struct Connector(Result<TlsConnector, String>);
+pub(super) enum Connector {
+    /// An error, such as a key that does not match its certificate, is reported by each connection.
+    Native(Result<TlsConnector, String>),
+    /// The `redis` crate prefers rustls if any crate enables it there. The manager makes the same
+    /// choice, because the libraries accept different keys, roots and protocol versions.
+    Rustls(rustls::Connector),
+}
 
 impl Connector {
     pub(super) fn new(tls: &Tls) -> Result<Self, StoreError> {
+        if redis_uses_rustls() {
+            return rustls::Connector::new(tls).map(Self::Rustls);
+        }
         let mut builder = native_tls::TlsConnector::builder();
         builder
             .danger_accept_invalid_certs(tls.is_unverified)
@@ -44,14 +51,27 @@ impl Connector {
             builder.identity(Identity::from_pkcs8(chain, key).map_err(|_| unusable(BAD_CLIENT))?);
         }
         let connector = builder.build().map_err(|error| error.to_string());
-        Ok(Self(connector.map(TlsConnector::from)))
+        Ok(Self::Native(connector.map(TlsConnector::from)))
     }
 
     pub(super) async fn connect(&self, name: &str, socket: TcpStream) -> io::Result<Stream> {
-        let connector = self.0.clone().map_err(io::Error::other)?;
-        connector
-            .connect(name, socket)
-            .await
-            .map_err(io::Error::other)
+        let connector = match self {
+            Self::Native(connector) => connector.clone().map_err(io::Error::other)?,
+            Self::Rustls(connector) => return connector.connect(name, socket).await,
+        };
+        let stream = connector.connect(name, socket).await;
+        Ok(Box::new(stream.map_err(io::Error::other)?))
     }
+}
+
+/// The `redis` crate accepts a key that is not PKCS#8 only with rustls. This does not connect.
+fn redis_uses_rustls() -> bool {
+    let certificates = TlsCertificates {
+        client_tls: Some(ClientTlsConfig {
+            client_cert: Vec::new(),
+            client_key: "-----BEGIN EC PRIVATE KEY-----\n-----END EC PRIVATE KEY-----\n".into(),
+        }),
+        root_cert: None,
+    };
+    Client::build_with_tls("rediss://localhost", certificates).is_ok()
 }

@@ -1,9 +1,9 @@
-//! TLS with rustls. `native.rs` has the same interface.
+//! TLS with rustls.
 
+use std::io;
+use std::panic::catch_unwind;
 use std::sync::Arc;
-use std::{env, io};
 
-use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
@@ -12,91 +12,92 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::{BAD_CA, BAD_CLIENT, Tls, unusable};
+use super::{BAD_CA, BAD_CLIENT, Stream, Tls, unusable, webpki_roots};
 use crate::types::error::StoreError;
 
-pub(crate) type Stream = tokio_rustls::client::TlsStream<TcpStream>;
+const NO_PROVIDER: &str = "this program enables rustls in the redis crate, but rustls has no default crypto provider: \
+                           enable lock-runtime's feature tls-rustls-ring or tls-rustls-aws-lc";
 
-/// An error, such as a key that does not match its certificate, is reported by each connection.
-pub(super) struct Connector(Result<TlsConnector, Error>);
+pub(super) struct Connector {
+    /// The roots that a handshake accepts.
+    roots: Arc<RootCertStore>,
+    /// The system's roots, if `roots` has Mozilla's too.
+    system_roots: Option<RootCertStore>,
+    client: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    is_unverified: bool,
+}
 
 impl Connector {
     pub(super) fn new(tls: &Tls) -> Result<Self, StoreError> {
+        install_provider();
         let certificates = |pem| CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-        let mut roots = RootCertStore::empty();
+        let (mut roots, mut system_roots) = (RootCertStore::empty(), None);
         if let Some(pem) = &tls.ca {
             for certificate in certificates(pem).map_err(|_| unusable(BAD_CA))? {
                 roots.add(certificate).map_err(|_| unusable(BAD_CA))?;
             }
         } else if !tls.is_unverified {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            let are_chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"].map(env::var_os) != [None, None];
-            add_bundled_roots(&mut roots, are_chosen);
+            system_roots = Some(roots.clone());
+            roots.extend(::webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         }
         let client = tls.client.as_ref().map(|(chain, key)| {
-            let parsed = certificates(chain)
-                .ok()
-                .zip(PrivateKeyDer::from_pem_slice(key).ok());
-            parsed.ok_or_else(|| unusable(BAD_CLIENT))
+            let key = PrivateKeyDer::from_pem_slice(key)?;
+            certificates(chain).map(|chain| (chain, key))
         });
-        Ok(Self(connector(
-            roots,
-            client.transpose()?,
-            tls.is_unverified,
-        )))
+        Ok(Self {
+            roots: Arc::new(roots),
+            system_roots,
+            client: client.transpose().map_err(|_| unusable(BAD_CLIENT))?,
+            is_unverified: tls.is_unverified,
+        })
     }
 
     pub(super) async fn connect(&self, name: &str, socket: TcpStream) -> io::Result<Stream> {
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let connector = self.0.clone().map_err(io::Error::other)?;
-        connector.connect(name, socket).await
+        let connector = TlsConnector::from(Arc::new(self.config()?));
+        let stream = connector.connect(name, socket).await?;
+        if let Some(system_roots) = &self.system_roots {
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            let provider = connector.config().crypto_provider();
+            webpki_roots::check(chain, system_roots, provider).await?;
+        }
+        Ok(Box::new(stream))
+    }
+
+    /// Builds the settings of one connection. They are not shared, because the application may
+    /// install its provider after `connect_lazy`, and because rustls would resume sessions by host
+    /// name, which several servers may have in common.
+    fn config(&self) -> io::Result<ClientConfig> {
+        // rustls has no other way to get the provider that its Cargo features select.
+        let builder = catch_unwind(ClientConfig::builder).or(Err(io::Error::other(NO_PROVIDER)))?;
+        let builder = builder.with_root_certificates(Arc::clone(&self.roots));
+        let mut config = match &self.client {
+            Some((chain, key)) => builder
+                .with_client_auth_cert(chain.clone(), key.clone_key())
+                .map_err(io::Error::other)?,
+            None => builder.with_no_client_auth(),
+        };
+        if self.is_unverified {
+            config.enable_sni = false;
+            let verifier = Arc::new(AcceptAny(Arc::clone(config.crypto_provider())));
+            config.dangerous().set_certificate_verifier(verifier);
+        }
+        Ok(config)
     }
 }
 
-/// Adds Mozilla's roots, unless the operator has chosen others. An application may rely on getting
-/// them from the `redis` crate's feature `tls-rustls-webpki-roots`, which this crate cannot detect.
-fn add_bundled_roots(roots: &mut RootCertStore, are_chosen: bool) {
-    if !are_chosen || roots.is_empty() {
-        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-    }
-}
-
-fn connector(
-    roots: RootCertStore,
-    client: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-    is_unverified: bool,
-) -> Result<TlsConnector, Error> {
-    let provider = provider();
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
-    let mut config = match client {
-        Some((chain, key)) => builder.with_client_auth_cert(chain, key)?,
-        None => builder.with_no_client_auth(),
-    };
-    // Sessions are stored by host name, which several servers may share.
-    config.resumption = Resumption::disabled();
-    if is_unverified {
-        config.enable_sni = false;
-        let verifier = Arc::new(AcceptAny(provider));
-        config.dangerous().set_certificate_verifier(verifier);
-    }
-    Ok(Arc::new(config).into())
-}
-
-/// Returns the process's provider, and installs one unless the application has. The `redis` crate
-/// needs it too, for the connections that the application opens.
-fn provider() -> Arc<CryptoProvider> {
+/// Installs this crate's provider, unless the process has one. The `redis` crate needs it too, for
+/// the connections that the application opens.
+#[allow(
+    deprecated,
+    reason = "rustls 0.23.48 deprecates ring for lacking post-quantum algorithms, but a feature selects it"
+)]
+fn install_provider() {
     #[cfg(feature = "tls-rustls-ring")]
-    #[allow(
-        deprecated,
-        reason = "rustls 0.23.48 deprecates ring for lacking post-quantum algorithms, but this feature selects it"
-    )]
-    let own = rustls::crypto::ring::default_provider();
-    #[cfg(not(feature = "tls-rustls-ring"))]
-    let own = rustls::crypto::aws_lc_rs::default_provider();
-    own.clone().install_default().ok();
-    CryptoProvider::get_default().map_or_else(|| Arc::new(own), Arc::clone)
+    drop(rustls::crypto::ring::default_provider().install_default());
+    #[cfg(feature = "tls-rustls-aws-lc")]
+    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
 }
 
 /// Accepts every certificate and signature.
@@ -135,22 +136,5 @@ impl ServerCertVerifier for AcceptAny {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn incomplete_system_store_gets_the_bundled_roots_unless_it_was_chosen() {
-        let [installed, missing, ..] = webpki_roots::TLS_SERVER_ROOTS else {
-            panic!("the bundle has several roots");
-        };
-        for are_chosen in [false, true] {
-            let mut store = RootCertStore::from_iter([installed.clone()]);
-            add_bundled_roots(&mut store, are_chosen);
-            assert_eq!(store.roots.contains(missing), !are_chosen);
-        }
     }
 }
