@@ -55,12 +55,12 @@ impl Connector {
 
     pub(super) async fn connect(&self, name: &str, socket: TcpStream) -> io::Result<Stream> {
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(Arc::new(self.config()?));
+        let config = Arc::new(self.config()?);
+        let connector = TlsConnector::from(Arc::clone(&config));
         let stream = connector.connect(name, socket).await?;
         if let Some(system_roots) = &self.system_roots {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            let provider = connector.config().crypto_provider();
-            webpki_roots::check(chain, system_roots, provider).await?;
+            webpki_roots::check(chain, system_roots, config.crypto_provider()).await?;
         }
         Ok(Box::new(stream))
     }
