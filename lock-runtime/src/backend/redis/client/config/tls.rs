@@ -65,7 +65,7 @@ impl Tls {
     }
 
     /// Sets the client certificate, followed by any intermediate certificates, and its private key,
-    /// both in PEM format. If `tls-native` is the only TLS feature, the key must be PKCS#8
+    /// both in PEM format. Unless the manager uses rustls, the key must be PKCS#8
     /// (`BEGIN PRIVATE KEY`).
     #[must_use]
     pub fn client_pem(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {

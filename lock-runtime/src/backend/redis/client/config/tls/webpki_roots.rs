@@ -6,7 +6,7 @@
 //! the `redis` crate reveals the feature, except by accepting a certificate.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::try_join;
@@ -24,6 +24,8 @@ const KEY_HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04
 
 /// Checks the chain of a handshake that accepted both the system's roots and Mozilla's. It passes
 /// if the system or the `redis` crate trusts it.
+///
+/// A rejected server has seen the client certificate by then, but no password or command.
 pub(super) async fn check(
     chain: &[CertificateDer<'static>],
     system_roots: &RootCertStore,
@@ -56,7 +58,8 @@ async fn show_to_redis(
     let resolver = SingleCertAndKey::from(CertifiedKey::new(chain.to_vec(), key));
     let config = ServerConfig::builder().with_no_client_auth();
     let acceptor = TlsAcceptor::from(Arc::new(config.with_cert_resolver(Arc::new(resolver))));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let listener = TcpListener::bind(&loopback.map(|ip| SocketAddr::new(ip, 0))[..]).await?;
     let client = Client::open(format!("rediss://{}", listener.local_addr()?))?;
     let serving = async {
         let (socket, _) = listener.accept().await?;
