@@ -38,9 +38,9 @@ const KEYS_PER_GROUP: u64 = 8;
 /// longer than `TIME_LIMIT`. Calls made while the machine stalls cannot be checked.
 const ENOUGH_CALLS: usize = 1000;
 const TIME_LIMIT: Duration = Duration::from_secs(300);
-/// On a busy machine, the workload itself causes the stalls. So a round in which most calls were
+/// On a busy machine, the workload itself can cause the stalls. So a round in which most calls were
 /// skipped does not count, and the next one runs half as many groups of keys, down to one in this
-/// many.
+/// many. The lightest rounds always count, because their stalls have another cause.
 const MAX_STRIDE: u64 = 8;
 
 /// One run of a workload, on keys that no other round uses.
@@ -359,9 +359,9 @@ async fn assert_no_bystanders(workload: impl AsyncFn(&[Caller], Round)) {
         let summary = format!("seed {seed}, round {}: {verdict}", round.number);
         println!("{summary}");
         round.number += 1;
-        if verdict.skipped > verdict.calls {
+        if verdict.skipped > verdict.calls && round.stride < MAX_STRIDE {
             // The few calls between the stalls still meet their backlog, so they prove nothing.
-            round.stride = MAX_STRIDE.min(round.stride * 2);
+            round.stride *= 2;
             continue;
         }
 
