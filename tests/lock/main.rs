@@ -24,6 +24,7 @@ mod kvrocks;
 mod late_replies;
 mod lease_loss;
 mod limits;
+mod line_breaks;
 mod managed;
 mod many_waiters;
 mod multi_key;

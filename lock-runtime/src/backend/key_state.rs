@@ -1,4 +1,4 @@
-//! Results of inspecting and searching for keys, and the glob matcher of the in-memory backend.
+//! Results of inspecting and searching for keys, and a matcher for glob patterns.
 
 use std::time::Duration;
 

@@ -5,6 +5,7 @@ use tests::cluster::{ClusterSet, Proxies, slot_of};
 use tests::proxy::Command;
 
 use super::*;
+use crate::line_breaks::{TWO_LINES, has_line_break};
 
 /// Connects two managers, each through separate proxies.
 async fn two(cluster: &ClusterSet) -> [(Proxies, LockManager); 2] {
@@ -232,6 +233,34 @@ async fn handoff_is_not_broadcast_to_other_shards() {
         assert_eq!(is_broadcast, !cluster.has_shard_channels().await);
         cluster.move_slots(slot..=slot, from, to).await;
     }
+}
+
+/// A shard channel contains the key, and a node may not know `SSUBSCRIBE` (guarantee 14).
+#[tokio::test]
+async fn key_with_a_line_break_is_handed_off_without_a_shard_channel() {
+    let cluster = ClusterSet::start_small().await;
+    let [(_holder_proxies, one), (proxies, other)] = two(&cluster).await;
+    let node = cluster.owner_of(KEY).await;
+    // Both keys are in one slot, so their subscriptions would be sent in this order.
+    for key in [TWO_LINES, "plain"].map(|name| format!("{{{KEY}}}:{name}")) {
+        let held = one.lock(&*key, TTL).acquire().await.unwrap();
+        let queue = format!("queue:{}", held.key());
+        let (guard, ()) = tokio::join!(other.lock(&*key, TTL).wait(PATIENCE).acquire(), async {
+            let is_queued = async || node.exists(&queue).await;
+            eventually("the waiter is queued", PATIENCE, is_queued).await;
+            release(held).await;
+        });
+        release(guard.unwrap()).await;
+    }
+    let subscriptions = || {
+        let sent = proxies.all().flat_map(Proxy::commands);
+        sent.filter(|command| command.is("SSUBSCRIBE"))
+    };
+    eventually("the waiter subscribes", PATIENCE, async || {
+        subscriptions().next().is_some()
+    })
+    .await;
+    assert!(!subscriptions().any(|command| has_line_break(&command)));
 }
 
 /// A message on the shard channel makes the waiter send a request to claim the lock. The message

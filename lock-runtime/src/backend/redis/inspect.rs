@@ -9,11 +9,12 @@ use tokio::time::Instant;
 
 use super::RedisBackend;
 use super::client::connection::Connection;
+use super::client::encoded::{LINE_BREAKS, has_line_break};
 use super::client::error::{Failure, denies_command, is_forbidden, unexpected};
 use super::client::execute::Client;
 use super::command::LockCommand;
 use super::reply::time_left;
-use crate::backend::key_state::{Content, KeyState, Matches};
+use crate::backend::key_state::{Content, KeyState, Matches, matches};
 use crate::backend::{InDoubt, LockTarget};
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::types::holder::shown;
@@ -38,15 +39,7 @@ impl RedisBackend {
     }
 
     async fn inspect_one(&self, key: Arc<str>) -> Result<Option<KeyState>, StoreError> {
-        let keys = OneOrMany::from_buf([key]);
-        let token = "".into();
-        let target = LockTarget {
-            keys,
-            token,
-            ttl: Duration::ZERO,
-            mode: Mode::Exclusive,
-            fence: None,
-        };
+        let target = target_of(Arc::clone(&key));
         let denial = match self
             .execute(LockCommand::inspect(&target), &InDoubt::default())
             .await
@@ -55,10 +48,17 @@ impl RedisBackend {
             reply => return parse_found(&reply?.value),
         };
         // `EVAL_RO` comes second, because older servers and the ACL for locking do not have it.
-        match self
-            .execute(LockCommand::inspect_read_only(&target), &InDoubt::default())
-            .await
-        {
+        let read_only = async {
+            // Checks that the server knows the command, with a key that it may quote.
+            if has_line_break(&key) {
+                let probe = target_of(key.replace(LINE_BREAKS, " ").into());
+                self.execute(LockCommand::inspect_read_only(&probe), &InDoubt::default())
+                    .await?;
+            }
+            self.execute(LockCommand::inspect_read_only(&target), &InDoubt::default())
+                .await
+        };
+        match read_only.await {
             Err(Failure::Reply(error)) if denies_command(&error, "EVAL_RO") => {
                 let hint = "a read-only user needs +eval_ro, which requires Redis 7.0";
                 Err(StoreError::from(Failure::Reply(denial)).with_hint(Some(hint)))
@@ -74,6 +74,7 @@ impl RedisBackend {
         limit: usize,
         until: Instant,
     ) -> Result<Matches, StoreError> {
+        let pattern = ScanPattern::new(pattern);
         let servers = self
             .client
             .router
@@ -102,7 +103,7 @@ impl RedisBackend {
                 let mut scan = redis::cmd("SCAN");
                 scan.arg(previous.as_ref().map_or("0", |(cursor, _)| cursor))
                     .arg("MATCH")
-                    .arg(pattern)
+                    .arg(&pattern.sent)
                     .arg("COUNT")
                     .arg(SCAN_COUNT);
                 let reply = match client.query(&scan, client.deadline()).await {
@@ -126,7 +127,8 @@ impl RedisBackend {
                 // A key that is not UTF-8 cannot be a lock of this crate.
                 found.keys.extend(
                     keys.into_iter()
-                        .filter_map(|key| String::from_utf8(key).ok()),
+                        .filter_map(|key| String::from_utf8(key).ok())
+                        .filter(|key| pattern.accepts(key)),
                 );
                 if found.keys.len() > limit || Instant::now() >= until {
                     found.keys.truncate(limit);
@@ -143,6 +145,50 @@ impl RedisBackend {
             }
         }
         Ok(found)
+    }
+}
+
+fn target_of(key: Arc<str>) -> LockTarget {
+    LockTarget {
+        keys: OneOrMany::from_buf([key]),
+        token: "".into(),
+        ttl: Duration::ZERO,
+        mode: Mode::Exclusive,
+        fence: None,
+    }
+}
+
+/// A pattern for `SCAN`, which a proxy may not know. For a pattern with a
+/// [line break](has_line_break), the server matches only its literal start.
+struct ScanPattern {
+    sent: String,
+    /// The whole pattern, unless it is sent.
+    local: Option<Vec<char>>,
+}
+
+impl ScanPattern {
+    fn new(pattern: &str) -> Self {
+        if !has_line_break(pattern) {
+            return Self {
+                sent: pattern.to_owned(),
+                local: None,
+            };
+        }
+        let is_literal = |c: &char| !"*?[\\".contains(*c) && !LINE_BREAKS.contains(c);
+        Self {
+            sent: pattern
+                .chars()
+                .take_while(is_literal)
+                .chain(['*'])
+                .collect(),
+            local: Some(pattern.chars().collect()),
+        }
+    }
+
+    /// Returns `true` if a key that the server has found matches the whole pattern.
+    fn accepts(&self, key: &str) -> bool {
+        let is_match = |pattern| matches(pattern, &key.chars().collect::<Vec<_>>());
+        self.local.as_deref().is_none_or(is_match)
     }
 }
 

@@ -2,10 +2,11 @@
 
 use redis::Cmd;
 
+use super::client::encoded::has_line_break;
 use crate::backend::LockTarget;
 
 /// Encodes one of the candidates. Its reply is that of the script: 1 if the key held the token,
-/// else 0.
+/// else 0. Returns `None` if the script must be used instead.
 pub(crate) fn compare_and_delete(candidate: usize, target: &LockTarget) -> Option<Cmd> {
     let (name, condition) = match candidate {
         // Redis 8.4 and later.
@@ -16,6 +17,9 @@ pub(crate) fn compare_and_delete(candidate: usize, target: &LockTarget) -> Optio
     };
     let key = &*target.keys[0];
     let token = &*target.token;
+    if has_line_break(key) || has_line_break(token) {
+        return None;
+    }
     let mut cmd = Cmd::with_capacity(4, key.len() + token.len() + 9);
     cmd.arg(name).arg(key).arg(condition).arg(token);
     Some(cmd)

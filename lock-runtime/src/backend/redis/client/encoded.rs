@@ -2,6 +2,8 @@
 
 use redis::Cmd;
 
+pub(crate) const LINE_BREAKS: [char; 2] = ['\r', '\n'];
+
 pub(crate) enum Encoded<'a> {
     Cmd(Cmd),
     /// Five words and an optional number. This form needs no allocation.
@@ -48,6 +50,14 @@ pub(crate) fn command(words: &[&str]) -> Cmd {
     let mut command = Cmd::new();
     command.arg(words);
     command
+}
+
+/// Returns `true` if this argument must not be part of a command that the server may not know.
+///
+/// Kvrocks and Envoy quote the arguments of an unknown command unchanged. The text after a line
+/// break would be read as the reply to the next command.
+pub(crate) fn has_line_break(argument: &str) -> bool {
+    argument.contains(LINE_BREAKS)
 }
 
 fn write_word(out: &mut Vec<u8>, word: &str) {

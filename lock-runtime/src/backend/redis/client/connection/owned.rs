@@ -11,6 +11,7 @@ use super::handshake::{Expected, ServerState};
 use super::health::Health;
 use super::pipeline::Pipeliner;
 use super::tracking::Tracking;
+use crate::backend::redis::client::encoded::has_line_break;
 use crate::backend::redis::client::script_access::Uploads;
 
 pub(crate) struct Owned {
@@ -65,11 +66,12 @@ impl Owned {
     }
 
     /// In a Cluster, subscribes to the key's shard channel. Until then, notifications arrive on the
-    /// ordinary channel.
+    /// ordinary channel. They always do for a key with a [line break](has_line_break).
     pub(crate) fn listen_for(&self, key: &Arc<str>) {
         if let Some(keys) = self
             .tracking()
             .and_then(|tracking| tracking.shard_keys.get())
+            && !has_line_break(key)
         {
             keys.try_send(Arc::clone(key)).ok();
         }
