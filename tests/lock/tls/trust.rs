@@ -124,7 +124,7 @@ async fn system_roots_are_trusted_with_every_tls_feature() {
 #[tokio::test]
 async fn root_that_is_installed_after_the_manager_was_created_is_trusted() {
     if !ran_with_its_own_roots().await {
-        assert_new_root_is_trusted(&Authority::new(), &Authority::new(), UNKNOWN_CA).await;
+        assert_new_root_is_trusted(&Authority::new().pem(), &Authority::new()).await;
     }
 }
 
@@ -132,24 +132,34 @@ async fn root_that_is_installed_after_the_manager_was_created_is_trusted() {
 async fn root_that_is_replaced_under_the_same_name_is_trusted() {
     if !ran_with_its_own_roots().await {
         let [old, new] = [(); 2].map(|()| Authority::named("internal CA"));
-        assert_new_root_is_trusted(&old, &new, &[UNKNOWN_CA, &["signature"]].concat()).await;
+        assert_new_root_is_trusted(&old.pem(), &new).await;
     }
 }
 
-async fn assert_new_root_is_trusted(old: &Authority, authority: &Authority, rejection: &[&str]) {
-    set_system_root(old);
+/// The harness cannot generate RSA keys. The file is from
+/// `openssl req -x509 -newkey rsa:2048 -subj '/CN=internal CA' -days 36500`, without its key.
+#[tokio::test]
+async fn rsa_root_that_is_replaced_by_an_ec_root_of_the_same_name_is_trusted() {
+    if !ran_with_its_own_roots().await {
+        let new = Authority::named("internal CA");
+        assert_new_root_is_trusted(include_str!("rsa_ca.pem"), &new).await;
+    }
+}
+
+async fn assert_new_root_is_trusted(old_root: &str, authority: &Authority) {
+    std::fs::write(std::env::var("SSL_CERT_FILE").unwrap(), old_root).unwrap();
     let server = TlsServer::start(authority, &NAMES, false).await;
     let client = authority.certificate(&["client"]);
     let builder = patient().tls(Tls::new().client_pem(client.pem, client.key));
     let locks = builder.connect_lazy(&server.url()).unwrap();
     let error = locks.lock("a", TTL).acquire().await.unwrap_err();
-    assert_mentions(&error, rejection);
 
     set_system_root(authority);
     eventually("the manager connects", PATIENCE, async || {
         locks.lock("a", TTL).acquire().await.is_ok()
     })
     .await;
+    assert_mentions(&error, &["if the server uses a private CA"]);
 }
 
 /// The system's roots are replaced meanwhile, so the last call would fail if they were read again.

@@ -332,9 +332,6 @@ pub(crate) fn tls_hint(address: &ConnectionAddr, error: &RedisError) -> Option<S
     let text = error.to_string();
     match address {
         _ if error.code().is_some() || error::is_out_of_step(error) => None,
-        _ if is_unknown_issuer(&text) => Some(
-            "if the server uses a private CA, pass its certificate to `Tls::ca_pem`".to_owned(),
-        ),
         _ if text.contains("ertificate") => None,
         ConnectionAddr::Tcp(..) if is_closed_by_peer(error) || error.kind() == ErrorKind::Parse => {
             Some("if the server requires TLS, write rediss:// instead of redis://".to_owned())
@@ -352,21 +349,6 @@ pub(crate) fn tls_hint(address: &ConnectionAddr, error: &RedisError) -> Option<S
         }
         _ => None,
     }
-}
-
-/// Returns `true` if this error of a TLS handshake means that no trusted CA has issued the
-/// certificate. A bad signature results from a new CA that has the name of a trusted one.
-fn is_unknown_issuer(error: &str) -> bool {
-    const RUSTLS: &[&str] = &["UnknownIssuer", "BadSignature"];
-    const OPENSSL: &[&str] = &[
-        "issuer certificate",
-        "self-signed",
-        "self signed",
-        "certificate signature failure",
-    ];
-    const MACOS_AND_WINDOWS: &[&str] = &["not trusted", "trusted root"];
-    let wordings = [RUSTLS, OPENSSL, MACOS_AND_WINDOWS].concat();
-    wordings.iter().any(|words| error.contains(words))
 }
 
 pub(crate) fn is_wrong_password(error: &RedisError) -> bool {

@@ -64,6 +64,22 @@ impl Connector {
     }
 }
 
+/// Returns `true` if this error of a handshake means that no trusted CA has issued the certificate.
+/// The system's libraries differ only in their text. A bad signature results from a new CA that has
+/// the name of a trusted one.
+pub(super) fn is_unknown_issuer(error: &io::Error) -> bool {
+    const OPENSSL: &[&str] = &[
+        "issuer certificate",
+        "self-signed",
+        "self signed",
+        "certificate signature failure",
+    ];
+    const MACOS_AND_WINDOWS: &[&str] = &["not trusted", "trusted root"];
+    let text = error.to_string();
+    let mut wordings = OPENSSL.iter().chain(MACOS_AND_WINDOWS);
+    rustls::is_unknown_issuer(error) || wordings.any(|words| text.contains(words))
+}
+
 /// The `redis` crate accepts a key that is not PKCS#8 only with rustls. This does not connect.
 fn redis_uses_rustls() -> bool {
     let certificates = TlsCertificates {
