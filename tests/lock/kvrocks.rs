@@ -2,11 +2,14 @@
 //! that server, and they pass on Redis too.
 
 use lock_runtime::ReleaseOutcome;
+use tests::events::Recorder;
 use tests::managers::patient;
 use tests::proxy::{Command, Flow, Proxy};
-use tests::server::RedisServer;
+use tests::server::{RedisServer, version};
 
 use crate::conformance::{Managers, assert_exclusive_conformance};
+use crate::credential_refresh::{Identity, refresh_warnings};
+use crate::line_breaks::{self, TWO_LINES, beside_a_held_lock};
 use crate::own_reply::publish_to_subscribers;
 use crate::support::{expect_busy, lock_exclusive, two_processes};
 
@@ -47,4 +50,42 @@ async fn lock_can_be_inspected_and_removed() {
     assert_eq!(found.holders[0].token(), guard.token());
     assert!(other.remove("a", guard.token()).await.unwrap());
     assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
+}
+
+/// Guarantee 14: Kvrocks does not know `DELEX`, and quotes the key in its error.
+#[tokio::test]
+async fn key_with_a_line_break_never_grants_a_held_lock() {
+    let (_server, proxy, locks) = line_breaks::start(&[]).await;
+    let guard = lock_exclusive(&locks, TWO_LINES).await.unwrap();
+    let outcome = beside_a_held_lock(&proxy, &locks, guard.release()).await;
+    assert_eq!(outcome, ReleaseOutcome::Released);
+}
+
+/// Kvrocks accepts a user name in `HELLO`, but not in `AUTH`.
+#[tokio::test]
+async fn default_user_can_log_in_with_and_without_resp3() {
+    let (recorder, _installed) = Recorder::install();
+    for resp3 in ["yes", "no"] {
+        let server = RedisServer::start().await;
+        if version().starts_with("kvrocks") {
+            server.config_set("resp3-enabled", resp3).await;
+        }
+        server.config_set("requirepass", "secret").await;
+        let url = server.url_with("default", "secret");
+        let locks = patient().connect(&url).await.unwrap();
+        let guard = lock_exclusive(&locks, "a").await.unwrap();
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
+
+        let url = server.url_with("default", "mistyped");
+        let error = patient().connect(&url).await.unwrap_err().to_string();
+        let error = error.to_lowercase();
+        assert!(
+            error.contains("invalid password") || error.contains("wrongpass"),
+            "{error}"
+        );
+
+        let (identity, _locks) = Identity::connect(&server.url(), "secret").await;
+        identity.wait_for_calls(3).await;
+    }
+    assert_eq!(refresh_warnings(&recorder).len(), 0);
 }

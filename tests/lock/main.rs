@@ -9,6 +9,7 @@ mod clocks;
 mod cluster;
 mod cluster_faults;
 mod conformance;
+mod credential_refresh;
 mod errors;
 mod exclusion;
 mod failover;

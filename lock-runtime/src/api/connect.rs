@@ -14,7 +14,7 @@ use crate::backend::redis::client::config::address::{
 };
 use crate::backend::redis::{
     Cluster, ConnectConfig, ConnectSettings, Deployment, Endpoint, Expected, LockHooks, Node,
-    RedisBackend, Sentinels,
+    OnLogin, RedisBackend, Sentinels,
 };
 use crate::backend::{Backend, ConfigWarning, ConfigWarningKind, StoreFuture};
 use crate::observe;
@@ -48,10 +48,11 @@ pub(crate) fn prepare(
     };
     let within = settings.connect_timeout;
     let has_tls = address.has_tls();
-    let hooks = Arc::new(LockHooks::with_server_queue());
+    let on_login: OnLogin = Arc::new(observe::refresh_failures());
+    let hooks = Arc::new(LockHooks::with_server_queue().reporting_logins(&on_login));
     let backend = match address {
         Address::Quorum(servers) => {
-            let backends = quorum(servers, settings)?;
+            let backends = quorum(servers, settings, &on_login)?;
             let members = backends
                 .iter()
                 .map(|(_, backend)| Arc::clone(backend) as Arc<dyn Backend>)
@@ -128,6 +129,7 @@ pub(crate) fn prepare(
 fn quorum(
     servers: Vec<ConnectionInfo>,
     settings: &ConnectSettings,
+    on_login: &OnLogin,
 ) -> Result<Vec<(String, Arc<RedisBackend>)>, StoreError> {
     if settings.replicas > 0 {
         let text = ".replicas(…) requires a primary with replicas, but the servers of a quorum are independent: remove it";
@@ -135,10 +137,8 @@ fn quorum(
     }
     let member = |server: ConnectionInfo| {
         let address = server.addr().to_string();
-        (
-            address,
-            Arc::new(standalone(server, settings, Arc::default())),
-        )
+        let hooks = Arc::new(LockHooks::default().reporting_logins(on_login));
+        (address, Arc::new(standalone(server, settings, hooks)))
     };
     Ok(servers.into_iter().map(member).collect())
 }

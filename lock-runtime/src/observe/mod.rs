@@ -7,6 +7,7 @@
 //! calls them, and it catches their panics, so a panic loses only the event or metric being
 //! reported. Callers should still update their state before they report.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -397,6 +398,25 @@ pub(crate) fn released(lease: &LeaseState, held: Duration, found: &Result<Releas
 /// Warns about an option of the connection URL that has no effect.
 pub(crate) fn ignored_option(message: &str) {
     guarded(|| tracing::warn!(target: "lock_runtime", outcome = "ignored_option", "{message}"));
+}
+
+/// Returns a function that receives the logins of one manager's connections. It warns about the
+/// first failed refresh after a success.
+pub(crate) fn refresh_failures() -> impl Fn(Result<(), &str>) + Send + Sync {
+    let is_failing = AtomicBool::new(false);
+    move |login| {
+        let was_failing = is_failing.swap(login.is_err(), Ordering::Relaxed);
+        if let (Err(error), false) = (login, was_failing) {
+            guarded(|| {
+                tracing::warn!(
+                    target: "lock_runtime",
+                    error,
+                    outcome = "refresh_failed",
+                    "Redis credentials could not be refreshed; retrying. Calls may fail once the current ones expire"
+                );
+            });
+        }
+    }
 }
 
 /// Warns that a manager connects without verifying certificates.

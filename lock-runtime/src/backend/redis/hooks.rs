@@ -1,4 +1,4 @@
-//! Connects the wait queue and the release replay to the client.
+//! Connects the wait queue, the release replay and the log to the client.
 
 use std::sync::Arc;
 
@@ -8,11 +8,15 @@ use super::replay::{ReleaseLog, ReplayQueue};
 use super::scripts::RELEASE;
 use super::server_queue::ServerQueue;
 
+/// Implements [`Hooks::on_login`].
+pub(crate) type OnLogin = Arc<dyn Fn(Result<(), &str>) + Send + Sync>;
+
 /// The state that a backend shares with its connections. The default has no wait queue.
 #[derive(Default)]
 pub(crate) struct LockHooks {
     pub(super) server_queue: Option<ServerQueue>,
     pub(super) replay_queue: Arc<ReplayQueue>,
+    on_login: Option<OnLogin>,
 }
 
 impl LockHooks {
@@ -20,6 +24,13 @@ impl LockHooks {
         Self {
             server_queue: ServerQueue::new(),
             ..Self::default()
+        }
+    }
+
+    pub(crate) fn reporting_logins(self, on_login: &OnLogin) -> Self {
+        Self {
+            on_login: Some(Arc::clone(on_login)),
+            ..self
         }
     }
 }
@@ -35,5 +46,11 @@ impl Hooks for LockHooks {
 
     fn subscriber(&self) -> Option<&dyn Subscriber> {
         Some(self.server_queue.as_ref()?)
+    }
+
+    fn on_login(&self, result: Result<(), &str>) {
+        if let Some(on_login) = &self.on_login {
+            on_login(result);
+        }
     }
 }

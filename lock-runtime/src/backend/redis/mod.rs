@@ -45,7 +45,7 @@ pub(crate) use client::router::sentinel::Sentinels;
 use client::slots::{Slot, hash_slot};
 use client::timeout::Deadline;
 use command::LockCommand;
-pub(crate) use hooks::LockHooks;
+pub(crate) use hooks::{LockHooks, OnLogin};
 use replay::{PendingRelease, ReleaseLog};
 use server_queue::ServerQueue;
 pub(crate) use warnings::Deployment;

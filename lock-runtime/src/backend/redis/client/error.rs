@@ -208,6 +208,8 @@ pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
 /// Returns `true` if the server rejects `AUTH` with a user name.
 pub(crate) fn lacks_users(error: &RedisError) -> bool {
     mentions(error, "wrong number of arguments for 'auth' command")
+        // Kvrocks does not name the command.
+        || error.detail() == Some("wrong number of arguments")
 }
 
 pub(crate) fn is_loading(error: &RedisError) -> bool {

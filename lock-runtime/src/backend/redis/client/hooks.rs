@@ -20,6 +20,10 @@ pub(crate) trait Hooks: Send + Sync {
 
     /// Returns the receiver of published messages, or `None` if connections do not subscribe.
     fn subscriber(&self) -> Option<&dyn Subscriber>;
+
+    /// A connection has logged in, or has failed to refresh its credentials. The cause contains no
+    /// password.
+    fn on_login(&self, result: Result<(), &str>);
 }
 
 /// Learns when a server may have been replaced.

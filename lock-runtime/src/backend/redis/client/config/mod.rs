@@ -165,6 +165,12 @@ impl ConnectConfig {
         self.hooks()?.subscriber()
     }
 
+    pub(crate) fn report_login(&self, result: Result<(), &str>) {
+        if let Some(hooks) = self.hooks() {
+            hooks.on_login(result);
+        }
+    }
+
     pub(crate) fn allows_resp3(&self) -> bool {
         self.info.redis_settings().protocol().supports_resp3()
     }

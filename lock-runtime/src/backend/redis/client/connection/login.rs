@@ -11,6 +11,7 @@ use super::socket;
 use crate::backend::redis::client::config::{ConnectConfig, Credentials};
 use crate::backend::redis::client::encoded::command;
 use crate::backend::redis::client::error::{self, Failure};
+use crate::types::error::{StoreError, StoreErrorKind};
 
 /// The longest pause before a failed reauthentication is retried.
 const REAUTH_RETRY: Duration = Duration::from_secs(1);
@@ -56,14 +57,22 @@ pub(crate) async fn open(
             Some(Ok(Value::Array(_))) if greeting == Greeting::Resp3 => {
                 redis::make_extension_error("NOPROTO".to_owned(), None)
             }
-            _ => return Ok((connection, credentials.and_then(|login| login.valid_for))),
+            _ => {
+                options.report_login(Ok(()));
+                return Ok((connection, credentials.and_then(|login| login.valid_for)));
+            }
         };
-        // A server without ACL users accepts only a password.
-        let user = credentials.as_mut().and_then(|login| login.user.take());
-        if user.is_none() || !error::lacks_users(&error) {
+        if !retries_without_user(&mut credentials, &error) {
             return Err(error.into());
         }
     }
+}
+
+/// Removes the user name, and returns `true` if that may resolve the error. A server without ACL
+/// users accepts only a password.
+fn retries_without_user(credentials: &mut Option<Credentials>, error: &RedisError) -> bool {
+    let user = credentials.as_mut().and_then(|login| login.user.take());
+    user.is_some() && error::lacks_users(error)
 }
 
 fn login_command(greeting: Greeting, credentials: Option<&Credentials>) -> Option<Cmd> {
@@ -90,22 +99,51 @@ pub(crate) async fn stay_logged_in(
     let mut pause = valid_for * 3 / 4;
     loop {
         sleep(pause.max(MIN_REAUTH_INTERVAL)).await;
-        let reauthenticate = async {
-            let credentials = options.credentials().await.ok()??;
-            let auth = login_command(Greeting::Resp2, Some(&credentials))?;
-            connection.query(auth).await.ok()?;
-            Some(credentials.valid_for)
-        };
         // No caller waits for this, so a slow provider gets half of the time that is left. One that
         // hangs is called again before the expiry.
         let within = options.connect_timeout().max(valid_for / 8);
-        match timeout(within, reauthenticate).await {
-            Ok(Some(Some(time))) => (valid_for, pause) = (time, time * 3 / 4),
-            // The new credentials do not expire.
-            Ok(Some(None)) => return,
-            _ => pause = REAUTH_RETRY.min(valid_for / 8),
+        let refreshed = timeout(within, reauthenticate(&connection, &options)).await;
+        let cause = match refreshed {
+            Ok(Ok(lifetime)) => {
+                options.report_login(Ok(()));
+                // The new credentials may not expire.
+                let Some(time) = lifetime else { return };
+                (valid_for, pause) = (time, time * 3 / 4);
+                continue;
+            }
+            // The next connection logs in anew.
+            Ok(Err(Failure::Closed(_))) => return,
+            Ok(Err(Failure::Reply(error))) => error::refused(&error),
+            Ok(Err(Failure::Store(error))) => error,
+            Err(_) => {
+                let text = "the credentials provider or Redis did not reply in time";
+                StoreError::new(StoreErrorKind::Timeout, text)
+            }
+        };
+        options.report_login(Err(&options.without_secrets(&cause.to_string())));
+        pause = REAUTH_RETRY.min(valid_for / 8);
+    }
+}
+
+/// Sends `AUTH` with new credentials, and returns their lifetime.
+async fn reauthenticate(
+    connection: &Pipeliner,
+    options: &ConnectConfig,
+) -> Result<Option<Duration>, Failure> {
+    let mut credentials = options.credentials().await?;
+    let greeting = if options.is_restricted() {
+        Greeting::Restricted
+    } else {
+        Greeting::Resp2
+    };
+    while let Some(auth) = login_command(greeting, credentials.as_ref()) {
+        match connection.query(auth).await {
+            Ok(_) => break,
+            Err(error) if retries_without_user(&mut credentials, &error) => {}
+            Err(error) => return Err(error.into()),
         }
     }
+    Ok(credentials.and_then(|login| login.valid_for))
 }
 
 #[cfg(unix)]
