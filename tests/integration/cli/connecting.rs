@@ -212,3 +212,39 @@ async fn error_messages_mention_command_line_flags_instead_of_the_rust_api() {
         assert_names_no_rust(&errors);
     }
 }
+
+/// Guarantee 8.
+#[tokio::test]
+async fn usage_errors_never_quote_a_password() {
+    const URL: &str = "redis://job:s3cret@host";
+    let server = RedisServer::start().await;
+    for (arguments, quoted) in [
+        (
+            &["--url redis://job:s3cret@host", "ls"][..],
+            "--url redis://…",
+        ),
+        (&["ls", "--url redis://job:s3cret@host"], "--url redis://…"),
+        (
+            &["run", "job", "-u redis://:s3cret@host", "--", "true"],
+            "-u",
+        ),
+        (&[URL, "ls"], "'redis://…'"),
+        (&["show", "job", URL], "'redis://…'"),
+        (&["help", URL], "'redis://…'"),
+        (&["completions", URL], "'redis://…'"),
+        (&["ls", "--most", URL], "'redis://…'"),
+        (&["ls", "--json=redis://job:s3cret@host"], "'redis://…'"),
+        (&["wait", "job", "--timeout", URL], "'redis://…'"),
+        (&["unix:///redis.sock?pass=s3cret", "ls"], "'unix://…'"),
+        (&["REDIS_URL=redis://job:s3cret@host", "ls"], "'…'"),
+        (&["job:s3cret@host", "ls"], "'…'"),
+        (&["host:6380,Password=s3cret", "ls"], "'…'"),
+        (&["--url", "redis://job:my", "s3cret@host", "ls"], "'…'"),
+        (&["--url", URL, "lst"], "'lst'"),
+    ] {
+        let (status, output, errors) = run(&server, arguments).await;
+        assert_eq!((status, &*output), (2, ""), "{arguments:?}: {errors}");
+        assert!(!errors.contains("s3cret"), "{arguments:?}: {errors}");
+        assert!(errors.contains(quoted), "{arguments:?}: {errors}");
+    }
+}

@@ -6,6 +6,7 @@ mod failure;
 mod procfs;
 mod render;
 mod run;
+mod usage;
 #[cfg(target_os = "linux")]
 mod watchdog;
 
@@ -113,7 +114,7 @@ fn main() -> ExitCode {
     if watchdog::is_current_process() {
         return watchdog::main();
     }
-    run_cli(Cli::parse())
+    run_cli(usage::parse())
 }
 
 #[tokio::main]
