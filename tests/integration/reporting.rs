@@ -1198,3 +1198,19 @@ async fn usage_errors_and_losses_are_counted() {
         );
     }
 }
+
+/// The key still exists at the local deadline, so the release reports nothing.
+#[tokio::test(start_paused = true)]
+async fn body_that_stops_when_its_lease_is_lost_logs_one_warning() {
+    #[redis_lock(key = "export", ttl = "10s", manager = locks, lease = lock)]
+    async fn export(locks: &LockManager) -> Result<(), LockError> {
+        tokio::join!(lock.lost(), lock.lost());
+        Ok(())
+    }
+    let (events, _installed) = Recorder::install();
+    export(&LockManager::in_memory()).await.unwrap();
+    let mut warnings = events.events();
+    warnings.retain(|event| event.level == Level::WARN);
+    let outcomes: Vec<_> = warnings.iter().map(|it| it.field("outcome")).collect();
+    assert_eq!(outcomes, ["deadline"]);
+}

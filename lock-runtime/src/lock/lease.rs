@@ -35,6 +35,10 @@ impl LeaseRef {
     /// Implements [`Lease::lost`].
     pub(crate) async fn lost(&self) {
         self.watch(None).await;
+        // A body that stops at the local deadline releases in time, so its release reports nothing.
+        if self.stage() == Stage::Held {
+            self.manager.report_loss(self, self.loss());
+        }
     }
 
     /// Waits until the lease is lost. If the backend sends no notifications, checks the key again
@@ -261,13 +265,13 @@ impl Lease {
 
     /// Returns `true` if the local deadline has passed, or if a renewal, [`extend`](Self::extend)
     /// or [`lost`](Self::lost) has found that the key does not hold the token. This method does not
-    /// contact Redis.
+    /// contact Redis, and logs nothing.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.remaining().is_zero()
     }
 
-    /// Waits until the lease is lost.
+    /// Waits until the lease is lost, and logs the loss as a warning.
     ///
     /// This checks the key and subscribes to its changes with `CLIENT TRACKING`, so a deleted or
     /// evicted key is noticed within one round trip. Each extension counts as a change and costs
