@@ -31,6 +31,7 @@ mod many_waiters;
 mod multi_key;
 mod native_release;
 mod on_cancel;
+mod overtaken_release;
 mod own_reply;
 mod ownership;
 mod pools;

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::attempt::{Attempt, Handoff};
 use super::lease::LeaseRef;
 use super::registry::Entry;
 use super::renew::Renewal;
 use super::{Pending, QueueGuard, cleanup};
-use crate::backend::{BackgroundOutcome, InDoubt, Released};
+use crate::backend::{BackgroundOutcome, BoxFuture, InDoubt, Released};
 use crate::local_queue::WaiterId;
 use crate::observe;
 use crate::types::clock::Moment;
@@ -211,7 +211,7 @@ impl Release {
         let _queue_guard = self.guard.take();
         let pending = Pending::release(&lease.manager.queue, &lease.target.keys);
         if self.in_doubt.late_release.is_pending() {
-            return lease.manager.spawn(self.retry(pending));
+            return lease.manager.spawn(self.retry(pending, None));
         }
         let mut release = BackgroundRelease(Some((pending, self)));
         let on_outcome = Box::new(move |outcome| release.on_outcome(outcome));
@@ -221,12 +221,17 @@ impl Release {
             .release_in_background(&lease.target, retention, on_outcome);
     }
 
-    /// Retries until Redis replies or the keys have expired.
-    async fn retry(mut self: Box<Self>, pending: Pending) {
+    /// Retries until Redis replies or the keys have expired. `overtaken` is the result of
+    /// [a copy that is still queued](BackgroundOutcome::Overtaken).
+    async fn retry(
+        mut self: Box<Self>,
+        pending: Pending,
+        overtaken: Option<BoxFuture<'static, bool>>,
+    ) {
         let lease = self.lease.clone();
         let mut backoff = Backoff::for_store();
         let mut is_logged = false;
-        let sent = loop {
+        let mut sent = loop {
             match lease.manager.throttled(self.send()).await {
                 Err(error) if lease.now().instant() < lease.expired_by().instant() => {
                     if error.kind() == StoreErrorKind::Refused && !is_logged {
@@ -242,6 +247,12 @@ impl Release {
         };
         // Dropped first, so that local callers do not wait for the tracing subscriber.
         drop(pending);
+        // If no key was found, the queued copy may have been executed just before.
+        if let (Ok((released @ Released::Unclear(_), _)), Some(overtaken)) = (&mut sent, overtaken)
+            && timeout(lease.manager.settings.response_timeout, overtaken).await == Ok(true)
+        {
+            *released = Released::Done;
+        }
         self.finish(sent);
     }
 }
@@ -255,6 +266,7 @@ impl BackgroundRelease {
         let Some((pending, mut release)) = self.0.take() else {
             return;
         };
+        let mut overtaken = None;
         match outcome {
             BackgroundOutcome::Done => {
                 release.finish(Ok((Released::Done, None)));
@@ -266,10 +278,14 @@ impl BackgroundRelease {
                 release.in_doubt.late_release.set(late);
                 release.unconfirmed += 1;
             }
+            BackgroundOutcome::Overtaken(result) => {
+                overtaken = Some(result);
+                release.unconfirmed += 1;
+            }
             BackgroundOutcome::Unanswered => release.unconfirmed += 1,
             BackgroundOutcome::Unsent => {}
         }
-        Arc::clone(&release.lease.manager).spawn(release.retry(pending));
+        Arc::clone(&release.lease.manager).spawn(release.retry(pending, overtaken));
     }
 }
 

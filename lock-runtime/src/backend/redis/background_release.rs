@@ -4,8 +4,8 @@
 //! 2. That runtime may be blocked, or may never run again. So the release is also registered here,
 //!    and the manager's thread sweeps the list every few milliseconds.
 //! 3. If the release stays unsent between two sweeps, the manager releases the lock on its own
-//!    connection. If it was sent and its reply is late, the manager
-//!    [resumes](super::client::connection::exchange) it.
+//!    connection. Either copy may arrive first, so both replies count. If it was sent and its reply
+//!    is late, the manager [resumes](super::client::connection::exchange) it.
 //!
 //! A duplicate release is safe, because it deletes a key only while the key holds the target's
 //! token.
@@ -77,7 +77,10 @@ impl OpenRelease {
                 });
                 on_done(BackgroundOutcome::Late(Box::new(releases)));
             }
-            _ => on_done(BackgroundOutcome::Unanswered),
+            _ => on_done(BackgroundOutcome::Overtaken(Box::pin(async {
+                let outcome = reply.await.map(reply::parse_background_release);
+                matches!(outcome, Ok(BackgroundOutcome::Done))
+            }))),
         }
     }
 }
@@ -226,7 +229,7 @@ mod tests {
         assert!(
             lock(&outcomes)
                 .iter()
-                .all(|outcome| matches!(outcome, BackgroundOutcome::Unanswered))
+                .all(|outcome| matches!(outcome, BackgroundOutcome::Overtaken(_)))
         );
     }
 

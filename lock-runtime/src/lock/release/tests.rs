@@ -20,7 +20,10 @@ fn release(lease: &LeaseRef) -> Box<Release> {
 
 async fn retry(lease: &LeaseRef) {
     release(lease)
-        .retry(Pending::release(&lease.manager.queue, &lease.target.keys))
+        .retry(
+            Pending::release(&lease.manager.queue, &lease.target.keys),
+            None,
+        )
         .await;
 }
 
