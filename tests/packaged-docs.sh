@@ -23,7 +23,7 @@ done
 
 cd "$scratch/lock-runtime"
 # tls-rustls-aws-lc is left out, because it compiles a large C library and adds no item.
-RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --lib --features actix,axum,cli,metrics,tls-native,tonic \
+RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --lib --features actix,axum,cli,metrics,metrics-0_25,tls-native,tonic \
     --config 'patch.crates-io.lock-macros.path = "../lock-macros"'
 
 python3 "$root/tests/doc_links.py" "$root/lock-runtime/docs" "$build/doc/lock_runtime"

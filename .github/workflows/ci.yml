@@ -31,4 +31,4 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: cargo build --locked -p lock-runtime
-      - run: cargo run --locked -p lock-runtime --features actix,axum,cli,metrics,tls-native,tonic -- --version
+      - run: cargo run --locked -p lock-runtime --features actix,axum,cli,metrics,metrics-0_25,tls-native,tonic -- --version

@@ -59,6 +59,26 @@ groups:
           summary: "{{ $labels.function }} lost lock {{ $labels.template }} while running ({{ $labels.outcome }})"
           runbook: "lock-runtime/docs/operating.md#{{ $labels.outcome }}"
 
+      - alert: RedisLockNestedCallFailed
+        expr: |
+          sum by (job, template, function) (
+            (redis_lock_acquisitions_total{outcome="lost"} unless last_over_time(redis_lock_acquisitions_total{outcome="lost"}[5m] offset 10m))
+              or increase(redis_lock_acquisitions_total{outcome="lost"}[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.function }} did not run because its caller had lost lock {{ $labels.template }}"
+          runbook: "lock-runtime/docs/operating.md#lost"
+
+      - alert: RedisLockWorkInterrupted
+        expr: |
+          sum by (job, template, function, outcome) (
+            (redis_lock_interruptions_total unless last_over_time(redis_lock_interruptions_total[5m] offset 10m))
+              or increase(redis_lock_interruptions_total[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The work of {{ $labels.function }} under lock {{ $labels.template }} may be half done ({{ $labels.outcome }})"
+          runbook: "lock-runtime/docs/operating.md#{{ $labels.outcome }}"
+
       - alert: RedisLockMistake
         expr: |
           sum by (job, template, function, outcome) (

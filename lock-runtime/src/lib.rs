@@ -20,7 +20,7 @@ mod web;
 
 pub use api::builder::LockManagerBuilder;
 pub use api::faults::Faults;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 pub use api::gauges::record_gauges;
 pub use api::inspect::{Listing, Locks, StoredKind, StoredLock};
 pub use api::manager::{LockManager, set_global_manager};

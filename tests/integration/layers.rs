@@ -16,7 +16,7 @@ const LAYERS: [&[&str]; 6] = [
 ];
 
 /// Returns the code of a folder, without comments and unit tests.
-fn code(path: &Path) -> String {
+pub(crate) fn code(path: &Path) -> String {
     if path.is_dir() {
         return fs::read_dir(path)
             .unwrap()

@@ -13,6 +13,8 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use saphyr::{LoadableYamlNode, Yaml};
 use serde_json::Value;
 
+use crate::layers::code;
+
 const OPERATING: &str = include_str!("../../lock-runtime/docs/operating.md");
 const RULES: &str = include_str!("../../lock-runtime/monitoring/prometheus-rules.yml");
 const DASHBOARD: &str = include_str!("../../lock-runtime/monitoring/grafana-dashboard.json");
@@ -89,20 +91,6 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns the concatenated Rust sources under a folder.
-fn sources(folder: &Path) -> String {
-    let paths = fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let texts = paths.filter_map(|path| {
-        if path.is_dir() {
-            return Some(sources(&path));
-        }
-        (path.extension()? == "rs").then(|| fs::read_to_string(&path).unwrap())
-    });
-    texts.collect()
-}
-
 /// Returns the pieces of text between backticks in a Markdown table cell.
 fn quoted(cell: &str) -> impl Iterator<Item = &str> {
     cell.split('`').skip(1).step_by(2)
@@ -121,6 +109,17 @@ fn table(heading: &str) -> Vec<Vec<&'static str>> {
         .skip(2)
         .map(|line| line.trim_matches('|').split(" | ").map(str::trim).collect())
         .collect()
+}
+
+pub(crate) fn documented_metrics() -> impl Iterator<Item = &'static str> {
+    outcomes().into_keys()
+}
+
+/// Returns the documented outcomes of the events with these levels.
+fn logged_at(levels: &[&str]) -> BTreeSet<&'static str> {
+    let rows = table("## Events").into_iter();
+    let rows = rows.filter(|row| levels.contains(&row[0]));
+    rows.flat_map(|row| quoted(row[2])).collect()
 }
 
 /// Returns the documented values of each metric's `outcome` label.
@@ -306,35 +305,69 @@ fn dashboard_shows_every_emitted_metric_and_no_unknown_metric() {
     }
 }
 
-/// Every outcome that the code can report is documented, and every warning has a troubleshooting
-/// entry.
+/// Only `observe` and `Loss::outcome` name outcomes, each as a string literal of one word.
 #[test]
-fn every_warning_has_a_troubleshooting_entry() {
-    let mut documented = BTreeSet::new();
-    let mut warnings = BTreeSet::new();
-    for row in table("## Events") {
-        documented.extend(quoted(row[2]));
-        if ["WARN", "ERROR"].contains(&row[0]) {
-            warnings.extend(quoted(row[2]));
+fn manual_lists_every_outcome_in_the_code() {
+    const OTHER_WORDS: [&str; 6] = ["", "lock_runtime", "actix", "axum", "tonic", "metrics"];
+    let source = workspace().join("lock-runtime/src");
+    let mut text = code(&source.join("types/lease.rs"));
+    for entry in fs::read_dir(source.join("observe")).unwrap() {
+        let path = entry.unwrap().path();
+        // These name metrics and the fields of spans.
+        if !path.ends_with("metrics") && !path.ends_with("section.rs") {
+            text += &code(&path);
         }
     }
+    let is_word = |text: &&str| text.bytes().all(|c| c.is_ascii_lowercase() || c == b'_');
+    let literals = text.split('"').skip(1).step_by(2).filter(is_word);
+    let in_code: BTreeSet<_> = literals.filter(|it| !OTHER_WORDS.contains(it)).collect();
+    assert_eq!(in_code, logged_at(&["DEBUG", "WARN", "ERROR"]));
+}
+
+#[test]
+fn every_warning_has_a_troubleshooting_entry() {
     let (_, runbook) = OPERATING.split_once("\n## Warnings\n").expect("a section");
     let entries: BTreeSet<_> = runbook
         .lines()
         .filter_map(|line| line.strip_prefix("### "))
         .collect();
     assert_eq!(
-        entries, warnings,
+        entries,
+        logged_at(&["WARN", "ERROR"]),
         "left: troubleshooting entries, right: documented warnings"
     );
-    let code = sources(&workspace().join("lock-runtime/src"));
-    let reported: BTreeSet<_> = code
-        .split("outcome = \"")
-        .skip(1)
-        .map(|rest| rest.split('"').next().unwrap_or_default())
-        .collect();
-    assert!(
-        reported.len() >= 10 && reported.is_subset(&documented),
-        "{reported:?}"
-    );
+}
+
+/// Returns the outcomes whose counters an alert rule watches.
+fn alerted_by(rule: &str) -> BTreeSet<&'static str> {
+    let (_, text) = RULES.split_once(&format!("alert: {rule}\n")).expect(rule);
+    let (query, _) = text.split_once("labels:").expect("labels");
+    let mut alerted = BTreeSet::new();
+    for (name, selected) in metrics_in(query) {
+        match name {
+            // It has no labels.
+            "redis_lock_thread_failures_total" => alerted.extend(["no_thread"]),
+            _ if selected.is_empty() => alerted.extend(&outcomes()[name]),
+            _ => alerted.extend(selected),
+        }
+    }
+    alerted
+}
+
+/// A new warning needs a counter and a rule, or a reason in the manual why no work is at risk.
+#[test]
+fn every_warning_raises_an_alert_or_has_a_reason_not_to() {
+    let mut listed = BTreeSet::new();
+    for row in table("### Warnings that raise an alert") {
+        let rule = quoted(row[1]).next().expect("a rule");
+        assert_eq!(alerted_by(rule), quoted(row[0]).collect(), "{rule}");
+        listed.extend(quoted(row[0]));
+    }
+    for row in table("### Warnings without an alert") {
+        assert!(
+            quoted(row[0]).all(|outcome| listed.insert(outcome)),
+            "{row:?}"
+        );
+    }
+    assert_eq!(listed, logged_at(&["WARN", "ERROR"]));
 }

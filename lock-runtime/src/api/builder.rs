@@ -563,7 +563,7 @@ impl LockManagerBuilder {
             watches_lock_order,
         };
         let manager = ManagerInner::new(backend, settings);
-        #[cfg(feature = "metrics")]
+        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
         crate::api::gauges::include(&manager.registry);
         manager.into()
     }

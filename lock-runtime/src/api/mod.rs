@@ -3,7 +3,7 @@
 pub(crate) mod builder;
 pub(crate) mod connect;
 pub(crate) mod faults;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 pub(crate) mod gauges;
 pub(crate) mod inspect;
 pub(crate) mod manager;

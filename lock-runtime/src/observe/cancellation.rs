@@ -1,7 +1,8 @@
-//! The events of bodies and web requests that are dropped before their end.
+//! The events of bodies and web requests that are dropped before their end. Each one is counted,
+//! even if it is not logged again.
 
-use super::USAGE_ERRORS;
 use super::contained::guarded;
+use super::{USAGE_ERRORS, metrics};
 use crate::types::call_site::CallSite;
 use crate::types::lease::LeaseState;
 use crate::types::request::LockSpec;
@@ -26,6 +27,7 @@ impl Interruption {
 /// Warns, once for each function, that a body without `on_cancel` was dropped midway.
 pub(crate) fn body_cancelled(lease: &LeaseState) {
     let outcome = "body_cancelled";
+    metrics::interrupted(lease.site, outcome);
     if USAGE_ERRORS.is_first(lease.site.id(), outcome) {
         event!(
             warn,
@@ -44,6 +46,7 @@ pub(crate) fn body_cancelled(lease: &LeaseState) {
 /// Warns, once for each function, that a call was dropped although its request is protected.
 pub(crate) fn cancelled_inside_layer(call: &LockSpec) {
     let outcome = "body_cancelled";
+    metrics::interrupted(call.site, outcome);
     if USAGE_ERRORS.is_first(call.site.id(), outcome) {
         event!(
             warn,
@@ -59,6 +62,7 @@ pub(crate) fn cancelled_inside_layer(call: &LockSpec) {
 /// Warns that a body with `on_cancel = finish` has ended midway, after its caller had dropped it.
 /// `lease` is `None` for a body that runs without a lock.
 pub(crate) fn body_unfinished(site: CallSite, lease: Option<&LeaseState>, cause: Interruption) {
+    metrics::interrupted(site, "body_unfinished");
     guarded(|| {
         tracing::warn!(
             target: "lock_runtime",
@@ -89,6 +93,7 @@ pub(crate) fn request_moved(lease: &LeaseState) {
 /// Warns that a protected request has ended midway. `lease` is its first lock.
 #[cfg(any(feature = "axum", feature = "actix", feature = "tonic"))]
 pub(crate) fn request_unfinished(lease: &LeaseState, cause: Interruption) {
+    metrics::interrupted(lease.site, "request_unfinished");
     event!(
         warn,
         lease,
@@ -100,6 +105,7 @@ pub(crate) fn request_unfinished(lease: &LeaseState, cause: Interruption) {
 
 /// Warns that a request without a client could not acquire a further lock.
 pub(crate) fn request_busy(lock: &LockSpec) {
+    metrics::interrupted(lock.site, "request_busy");
     event!(
         warn,
         lock,

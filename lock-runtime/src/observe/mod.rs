@@ -22,7 +22,7 @@ use crate::types::util::millis_floor;
 mod contained;
 pub(crate) mod lock_order;
 mod log_limiter;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 mod metrics;
 mod section;
 #[cfg(test)]
@@ -30,7 +30,7 @@ pub(crate) mod tests;
 
 use contained::guarded;
 use log_limiter::LogLimiter;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 pub(crate) use metrics::FunctionLoad;
 pub(crate) use section::Section;
 
@@ -118,7 +118,7 @@ pub(crate) fn acquisition(lease: &LockSpec, waited: Duration, outcome: Acquired<
             "cancelled"
         }
     };
-    guarded(|| metrics::acquisition(lease, waited, label));
+    metrics::acquisition(lease, waited, label);
 }
 
 /// Logs why this manager cannot use the wait queue in Redis. Called once, by the first caller that
@@ -153,7 +153,7 @@ pub(crate) fn lost(lease: &LeaseState) {
         error,
         "lock was lost while its body was running: {reason}"
     );
-    guarded(|| metrics::lost(lease, outcome));
+    metrics::lost(lease, outcome);
 }
 
 /// Logs the first of consecutive renewal failures. `leases` is the number of affected leases,
@@ -191,7 +191,7 @@ pub(crate) fn refused(error: &LockError) {
         return;
     };
     let outcome = outcome_of(error);
-    guarded(|| metrics::refused(site, outcome));
+    metrics::refused(site, outcome);
     log_usage_error(error, outcome, "call failed before requesting its lock");
 }
 
@@ -267,7 +267,7 @@ pub(crate) fn max_hold(lease: &LeaseState) {
 /// Counts a failure to start the background thread. If `should_log` is set, also logs it, with the
 /// lease that needed the thread.
 pub(crate) fn no_thread(lease: Option<&LockSpec>, error: &std::io::Error, should_log: bool) {
-    guarded(metrics::no_thread);
+    metrics::no_thread();
     if !should_log {
         return;
     }
@@ -285,9 +285,9 @@ pub(crate) fn no_thread(lease: Option<&LockSpec>, error: &std::io::Error, should
 }
 
 /// Sets the gauges for the held locks and waiting calls of one function.
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 pub(crate) fn load(template: &'static str, function: &str, load: &FunctionLoad) {
-    guarded(|| metrics::load(template, function, load));
+    metrics::load(template, function, load);
 }
 
 /// Logs an unsafe server setting.
@@ -392,7 +392,7 @@ pub(crate) fn released(lease: &LeaseState, held: Duration, found: &Result<Releas
             "body used most of its lock's ttl: increase the ttl or shorten the body"
         );
     }
-    guarded(|| metrics::released(lease, held, share, outcome));
+    metrics::released(lease, held, share, outcome);
 }
 
 /// Warns about an option of the connection URL that has no effect.
@@ -430,7 +430,7 @@ pub(crate) fn unverified_tls() {
     });
 }
 
-#[cfg(not(feature = "metrics"))]
+#[cfg(not(any(feature = "metrics", feature = "metrics-0_25")))]
 mod metrics {
     use std::time::Duration;
 
@@ -442,6 +442,8 @@ mod metrics {
     pub(super) fn refused(_: CallSite, _: &'static str) {}
 
     pub(super) fn lost(_: &LockSpec, _: &'static str) {}
+
+    pub(super) fn interrupted(_: CallSite, _: &'static str) {}
 
     pub(super) fn no_thread() {}
 
