@@ -2,6 +2,7 @@
 //!
 //! These files record released interfaces. Add to them, but never change or remove what they check.
 
+mod api_33711a5;
 mod api_408c863;
 mod api_479b6db;
 mod api_823177b;
@@ -11,6 +12,7 @@ mod cli_408c863;
 mod cli_823177b;
 mod cli_e605f69;
 mod features_408c863;
+mod telemetry_33711a5;
 mod telemetry_408c863;
 mod telemetry_479b6db;
 mod telemetry_823177b;

@@ -26,7 +26,13 @@ RENEWED_TTL = 2
 ROUNDS = 20
 SINGLE_KEY_MODES = ["plain", "fenced", "renew", "shared", "permits"]
 # The modes in which a waiter joins the queue in Redis. The versions that are not listed do so in every mode.
-QUEUED_MODES = {"c24fc7d": [], "408c863": ["plain"], "479b6db": SINGLE_KEY_MODES, "current": SINGLE_KEY_MODES}
+QUEUED_MODES = {
+    "c24fc7d": [],
+    "408c863": ["plain"],
+    "479b6db": SINGLE_KEY_MODES,
+    "33711a5": SINGLE_KEY_MODES,
+    "current": SINGLE_KEY_MODES,
+}
 
 
 def wait_until(description, condition):
@@ -391,6 +397,10 @@ class BesideE605f69(Beside823177b):
 
 class Beside479b6db(Beside823177b):
     OLD = "479b6db"
+
+
+class Beside33711a5(Beside823177b):
+    OLD = "33711a5"
 
 
 class Beside408c863(RollingDeployment, unittest.TestCase):
