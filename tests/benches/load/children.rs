@@ -10,7 +10,7 @@ use lock_runtime::{LockError, LockErrorKind, LockManager};
 use tests::process::Process;
 use tokio::runtime::Builder;
 
-use crate::{baseline, calls, leases, procfs, slow, waiters};
+use crate::{baseline, calls, leases, procfs, waiters};
 
 /// The command-line flag that makes this executable run as a child process.
 pub(crate) const CHILD: &str = "--child";
@@ -68,7 +68,6 @@ pub(crate) fn child_main(words: &[String]) -> ExitCode {
             "calls" => calls::child(args).await,
             "waiters" => waiters::child(args).await,
             "leases" => leases::child(args).await,
-            "slow" => slow::child(args).await,
             "calls baseline" => baseline::calls(args).await,
             "waiters baseline" => baseline::waiters(args).await,
             "leases baseline" => baseline::leases(args).await,

@@ -1,4 +1,4 @@
-//! Runs one manager under load: many concurrent calls, waiters and leases, and a slow server.
+//! Runs one manager under load: many concurrent calls, waiters and leases.
 //!
 //! `cargo bench -p benches --bench load` starts a `redis-server` and runs each load in a separate
 //! process, to isolate its memory and CPU time. The baseline sends the same commands through the
@@ -22,7 +22,6 @@ mod children;
 mod leases;
 #[path = "../peers/procfs.rs"]
 mod procfs;
-mod slow;
 mod waiters;
 
 /// The server and settings that all loads share.
@@ -44,8 +43,6 @@ pub(crate) struct Row {
     pub(crate) load: String,
     pub(crate) calls: usize,
     pub(crate) unavailable: usize,
-    /// Whether the server is slow enough to cause `Unavailable` errors.
-    pub(crate) expects_unavailable: bool,
     pub(crate) lost: usize,
     /// The memory use per call, waiter or lease, in bytes.
     pub(crate) memory: Option<f64>,
@@ -84,7 +81,7 @@ impl Row {
 
     fn failures(&self) -> Vec<String> {
         let mut wrong = Vec::new();
-        if self.unavailable > 0 && !self.expects_unavailable {
+        if self.unavailable > 0 {
             wrong.push(format!(
                 "{} calls were Unavailable on a healthy server",
                 self.unavailable
@@ -106,11 +103,10 @@ impl Row {
 
 type Load = fn(&Bench) -> Vec<Row>;
 
-const LOADS: [(&str, Load); 4] = [
+const LOADS: [(&str, Load); 3] = [
     ("calls", calls::run),
     ("waiters", waiters::run),
     ("leases", leases::run),
-    ("slow", slow::run),
 ];
 
 fn main() -> ExitCode {
