@@ -57,6 +57,8 @@ pub use web::Problem;
 pub use web::actix;
 #[cfg(feature = "axum")]
 pub use web::axum;
+#[cfg(feature = "tonic")]
+pub use web::{FinishGrpc, FinishGrpcLayer};
 #[cfg(any(feature = "axum", feature = "actix", feature = "tonic"))]
 pub use web::{FinishOnCancel, FinishOnCancelFuture, FinishOnCancelLayer, ScopeLayer, Scoped};
 

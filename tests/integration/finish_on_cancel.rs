@@ -1,6 +1,7 @@
 //! `layer().finish_on_cancel()`: a request that has acquired a lock runs to its end (guarantee 3).
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,12 +9,15 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::events::Recorder;
 use tests::{PATIENCE, eventually};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 mod middleware;
 mod requests;
 mod servers;
 mod streams;
+mod time_limit;
+mod uploads;
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -107,6 +111,14 @@ impl Shop {
             () = charged => {}
         }
     }
+}
+
+/// Starts an axum server, which stops with the test's runtime.
+async fn serve_axum(routes: axum::Router) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, routes).into_future());
+    address
 }
 
 async fn wait_until_free(locks: &LockManager, key: &str) {

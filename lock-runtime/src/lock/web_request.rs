@@ -1,8 +1,8 @@
 //! The web request that a call belongs to, under `layer().finish_on_cancel()`.
 //!
 //! A request is *protected* from its first lock without `on_cancel = release` until its handler
-//! returns. The layer does not drop a protected request, and a shutdown waits for it and lets it
-//! acquire more locks.
+//! returns. The layer drops a protected request only at its `give_up_after` limit. A shutdown waits
+//! for the request and lets it acquire more locks.
 #![cfg_attr(
     not(any(feature = "axum", feature = "actix", feature = "tonic")),
     allow(dead_code, reason = "only the web layer creates a request")
@@ -129,6 +129,11 @@ pub(super) fn report_cancellation(call: &LockSpec) -> bool {
         observe::cancelled_inside_layer(call);
     }
     is_protected
+}
+
+/// Returns `true` while a layer drops the current request, after it has reported that.
+pub(crate) fn is_interrupted() -> bool {
+    CURRENT.try_with(|request| request.is_interrupted.load(Ordering::Relaxed)) == Ok(true)
 }
 
 /// Returns `true` inside a request that a shutdown of `registry` waits for.

@@ -13,13 +13,17 @@ use crate::types::util::millis_floor;
 pub(crate) enum Interruption {
     Panic,
     RuntimeStopped,
+    #[cfg(any(feature = "axum", feature = "actix", feature = "tonic"))]
+    TimeLimit(std::time::Duration),
 }
 
 impl Interruption {
-    fn reason(self) -> &'static str {
+    fn reason(self) -> String {
         match self {
-            Self::Panic => "it panicked",
-            Self::RuntimeStopped => "its runtime has stopped",
+            Self::Panic => "it panicked".to_owned(),
+            Self::RuntimeStopped => "its runtime has stopped".to_owned(),
+            #[cfg(any(feature = "axum", feature = "actix", feature = "tonic"))]
+            Self::TimeLimit(limit) => format!("it exceeded the `give_up_after` limit of {limit:?}"),
         }
     }
 }
@@ -54,7 +58,8 @@ pub(crate) fn cancelled_inside_layer(call: &LockSpec) {
             outcome,
             "call was cancelled after its request had acquired a lock, so the request's work may be half done. \
              `finish_on_cancel()` cannot prevent a cancellation from inside the layer: move timeout middleware \
-             outside it, and check the handler for `timeout` and `select!`. This is logged once for each function"
+             outside it, and check the handler for `timeout`, `select!` and `try_join`. This is logged once for each \
+             function"
         );
     }
 }

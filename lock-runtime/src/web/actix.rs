@@ -27,10 +27,10 @@ use crate::types::error::LockError;
 /// use actix_web::{HttpResponse, post, web};
 /// use lock_runtime::{actix::refuse, redis_lock};
 ///
-/// #[post("/orders/{order_id}/pay")]
-/// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish, or_else = refuse)]
-/// async fn pay(order_id: web::Path<u64>) -> HttpResponse {
-///     HttpResponse::Ok().body(format!("paid {order_id}"))
+/// #[post("/reports/{id}/rebuild")]
+/// #[redis_lock(key = "report:<id>", ttl = "30s", or_else = refuse)]
+/// async fn rebuild(id: web::Path<u64>) -> HttpResponse {
+///     HttpResponse::Ok().body(format!("rebuilt report {id}"))
 /// }
 /// # fn main() {}
 /// ```
@@ -113,13 +113,14 @@ impl<S: Service<R, Future: 'static>, R> Service<R> for FinishOnCancel<S> {
     type Future = FinishOnCancelFuture<S::Future>;
 
     fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(cx)
+        self.scoped.poll_ready(cx)
     }
 
     fn call(&self, request: R) -> Self::Future {
         FinishOnCancelFuture::new(
             self.web_request(),
-            || self.0.call(request),
+            self.limit,
+            || self.scoped.call(request),
             |task| {
                 // Outside a worker, as in a `#[tokio::test]`, there may be no `LocalSet`. Only the
                 // panic of `spawn_local` reveals that.

@@ -8,6 +8,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::task::futures::TaskLocalFuture;
 #[cfg(any(feature = "axum", feature = "tonic"))]
@@ -15,8 +16,10 @@ use tower_service::Service;
 
 use super::scope::{ScopeLayer, Scoped};
 use crate::api::manager::LockManager;
-use crate::lock::web_request::WebRequest;
+use crate::lock::web_request::{self, WebRequest};
 use crate::observe::{self, Interruption, Section};
+use crate::types::error::needs_runtime;
+use crate::types::options::bounded;
 
 impl ScopeLayer {
     /// Returns middleware that also runs a request to its end once it has acquired a lock, even if
@@ -30,6 +33,9 @@ impl ScopeLayer {
     /// A request is dropped as usual if it has acquired no lock yet, or only locks with
     /// `on_cancel = release` or [`release_on_cancel`](crate::LockRequest::release_on_cancel).
     ///
+    /// **Set [`give_up_after`](FinishOnCancelLayer::give_up_after),** or a moved request that hangs
+    /// never ends. For tonic services, also call `grpc`.
+    ///
     /// **Put timeout middleware outside this layer,** or it still drops the handler. Put
     /// concurrency limits inside it, so that they count moved requests. The manual's
     /// [Web services](crate::manual::web_services#middleware-order) shows the order.
@@ -39,43 +45,76 @@ impl ScopeLayer {
     /// ```
     /// use axum::{Router, extract::Path, routing::post};
     /// use lock_runtime::{LockError, LockManager, redis_lock};
+    /// use std::time::Duration;
     ///
-    /// #[redis_lock(key = "order:<order_id>", ttl = "30s")]
-    /// async fn pay(Path(order_id): Path<u64>) -> Result<String, LockError> {
-    ///     Ok(format!("paid {order_id}"))
+    /// #[redis_lock(key = "report:<id>", ttl = "30s")]
+    /// async fn rebuild(Path(id): Path<u64>) -> Result<String, LockError> {
+    ///     Ok(format!("rebuilt report {id}"))
     /// }
     ///
     /// fn routes(locks: &LockManager) -> Router {
-    ///     let routes = Router::new().route("/orders/{order_id}/pay", post(pay));
-    ///     routes.layer(locks.layer().finish_on_cancel())
+    ///     let routes = Router::new().route("/reports/{id}/rebuild", post(rebuild));
+    ///     routes.layer(locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60)))
     /// }
     /// # fn main() {}
     /// ```
     #[must_use]
     pub fn finish_on_cancel(self) -> FinishOnCancelLayer {
-        FinishOnCancelLayer(self)
+        FinishOnCancelLayer {
+            scope: self,
+            limit: None,
+        }
     }
 }
 
 /// Middleware that scopes a manager to each request, and finishes the requests that have acquired a
 /// lock. Created by [`ScopeLayer::finish_on_cancel`].
 #[derive(Debug, Clone)]
-pub struct FinishOnCancelLayer(ScopeLayer);
+pub struct FinishOnCancelLayer {
+    scope: ScopeLayer,
+    limit: Option<Duration>,
+}
 
 /// A service that finishes the requests that have acquired a lock. Created by
 /// [`FinishOnCancelLayer`].
 #[derive(Debug, Clone)]
-pub struct FinishOnCancel<S>(pub(super) Scoped<S>);
+pub struct FinishOnCancel<S> {
+    pub(super) scoped: Scoped<S>,
+    pub(super) limit: Option<Duration>,
+}
 
 impl<S> FinishOnCancel<S> {
     pub(super) fn web_request(&self) -> Arc<WebRequest> {
-        WebRequest::current_or_new(&self.0.locks.inner().registry)
+        WebRequest::current_or_new(&self.scoped.locks.inner().registry)
     }
 }
 
 impl FinishOnCancelLayer {
+    /// Drops a request that is still running `limit` after it has moved to a task. By default there
+    /// is no limit, so a request that hangs keeps its database connection and its place in a
+    /// concurrency limit forever.
+    ///
+    /// The time starts when the client disconnects or an outer timeout fires. A request whose
+    /// client still waits is not affected.
+    ///
+    /// **The work of a dropped request is left half done,** so choose a limit well above your
+    /// slowest successful request, including its waits for locks. The layer logs the warning
+    /// [`request_unfinished`](crate::manual::operating#request_unfinished), and
+    /// [`LockManager::shutdown`] stops waiting for the request. Its locks are released, except that
+    /// `on_cancel = finish` and `on_cancel = hold` apply as they do to any dropped call.
+    ///
+    /// If layers are nested, the outermost one moves the request, so set the limit there.
+    #[must_use]
+    pub fn give_up_after(mut self, limit: Duration) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+
     pub(super) fn around<S>(&self, service: S) -> FinishOnCancel<S> {
-        FinishOnCancel(self.0.around(service))
+        FinishOnCancel {
+            scoped: self.scope.around(service),
+            limit: self.limit,
+        }
     }
 }
 
@@ -95,13 +134,29 @@ impl<S: Service<R, Future: Send + 'static>, R> Service<R> for FinishOnCancel<S> 
     type Future = FinishOnCancelFuture<S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(cx)
+        self.scoped.poll_ready(cx)
     }
 
     fn call(&mut self, request: R) -> Self::Future {
+        self.call_within(self.web_request(), request)
+    }
+}
+
+#[cfg(any(feature = "axum", feature = "tonic"))]
+impl<S> FinishOnCancel<S> {
+    /// Calls the service as part of `web_request`.
+    pub(super) fn call_within<R>(
+        &mut self,
+        web_request: Arc<WebRequest>,
+        request: R,
+    ) -> FinishOnCancelFuture<S::Future>
+    where
+        S: Service<R, Future: Send + 'static>,
+    {
         FinishOnCancelFuture::new(
-            self.web_request(),
-            || self.0.call(request),
+            web_request,
+            self.limit,
+            || self.scoped.call(request),
             |task| {
                 if let Ok(runtime) = tokio::runtime::Handle::try_current() {
                     runtime.spawn(task.finish());
@@ -125,6 +180,7 @@ pub struct FinishOnCancelFuture<F> {
 impl<F: Future> FinishOnCancelFuture<F> {
     pub(super) fn new(
         request: Arc<WebRequest>,
+        limit: Option<Duration>,
         make_handler: impl FnOnce() -> TaskLocalFuture<LockManager, F>,
         spawn: fn(Task<F>),
     ) -> Self {
@@ -133,6 +189,7 @@ impl<F: Future> FinishOnCancelFuture<F> {
             request,
             span: Section::default(),
             interruption: None,
+            limit,
         };
         Self {
             task: Some(task),
@@ -167,6 +224,11 @@ impl<F> Drop for FinishOnCancelFuture<F> {
         if let Some(mut task) = self.task.take()
             && let Some(lease) = task.request.first_lease()
         {
+            // An enclosing layer has given up on the request. Moving it again would undo that.
+            if web_request::is_interrupted() {
+                task.interruption = None;
+                return;
+            }
             task.span = self.span.take().unwrap_or_default();
             task.span.within(|| observe::request_moved(lease));
             task.request.set_moved();
@@ -193,6 +255,8 @@ pub(super) struct Task<F> {
     span: Section,
     /// What it means if the task is dropped now. `None` unless the handler is midway.
     interruption: Option<Interruption>,
+    /// How long the handler may run after the move.
+    limit: Option<Duration>,
 }
 
 impl<F: Future> Task<F> {
@@ -203,9 +267,17 @@ impl<F: Future> Task<F> {
         polled
     }
 
-    /// Runs the handler to its end and discards its response.
+    /// Runs the handler to its end or to the limit, and discards its response.
     pub(super) async fn finish(mut self) {
-        poll_fn(|cx| self.poll(cx).map(drop)).await;
+        // `timeout` would panic in a runtime without timers.
+        let limit = self.limit.filter(|_| needs_runtime().is_ok());
+        let handler = poll_fn(|cx| self.poll(cx).map(drop));
+        let Some(limit) = limit else {
+            return handler.await;
+        };
+        if tokio::time::timeout(bounded(limit), handler).await.is_err() {
+            self.interruption = Some(Interruption::TimeLimit(limit));
+        }
     }
 }
 

@@ -6,6 +6,8 @@
 
 mod error_category;
 mod finish;
+#[cfg(feature = "tonic")]
+mod grpc;
 #[cfg(any(feature = "axum", feature = "actix"))]
 mod problem;
 mod scope;
@@ -18,6 +20,8 @@ pub mod axum;
 mod tonic;
 
 pub use finish::{FinishOnCancel, FinishOnCancelFuture, FinishOnCancelLayer};
+#[cfg(feature = "tonic")]
+pub use grpc::{FinishGrpc, FinishGrpcLayer};
 #[cfg(any(feature = "axum", feature = "actix"))]
 pub use problem::Problem;
 pub use scope::{ScopeLayer, Scoped};

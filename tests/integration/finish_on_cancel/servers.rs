@@ -1,12 +1,10 @@
 //! Clients of real servers disconnect during a payment, and retry.
 
-use std::net::SocketAddr;
-
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
 use tests::server::RedisServer;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
 
@@ -28,6 +26,7 @@ enum Framework {
 enum Layer {
     Plain,
     FinishOnCancel,
+    GiveUpAfter(Duration),
 }
 
 tokio::task_local! {
@@ -73,7 +72,7 @@ async fn serve(
     let address = listener.local_addr().unwrap();
     let shop = Arc::clone(shop);
     macro_rules! serve_with {
-        ($layer:expr) => {{
+        ($layer:expr $(, $for_tonic:ident)?) => {{
             let layer = $layer;
             match framework {
                 Framework::Axum | Framework::AxumHttp2 => {
@@ -93,7 +92,7 @@ async fn serve(
                 }
                 Framework::Tonic => {
                     let server = Server::builder()
-                        .layer(layer)
+                        .layer(layer$(.$for_tonic())?)
                         .add_service(OrdersServer(shop));
                     tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
                 }
@@ -103,6 +102,9 @@ async fn serve(
     match layer {
         Layer::Plain => serve_with!(locks.layer()),
         Layer::FinishOnCancel => serve_with!(locks.layer().finish_on_cancel()),
+        Layer::GiveUpAfter(limit) => {
+            serve_with!(locks.layer().finish_on_cancel().give_up_after(limit), grpc);
+        }
     }
     address
 }
@@ -162,6 +164,14 @@ impl Client {
     }
 }
 
+/// Returns the warnings, except those about the server's settings and about a repeated release. The
+/// release of a dropped request is repeated if a busy machine stalls its runtime.
+fn request_warnings(recorder: &Recorder) -> Vec<String> {
+    let mut warnings = warnings(recorder);
+    warnings.retain(|outcome| outcome != "danger" && outcome != "unknown");
+    warnings
+}
+
 /// With each locking API, the layer gives one charge and one reserved item. The plain layer is the
 /// negative control, and charges twice.
 async fn assert_retry_is_charged_once(framework: Framework) {
@@ -177,7 +187,7 @@ async fn assert_retry_is_charged_once(framework: Framework) {
             .count()
     };
     let redis = RedisServer::start().await;
-    for layer in [Layer::FinishOnCancel, Layer::Plain] {
+    for layer in [Layer::FinishOnCancel, Layer::GiveUpAfter(TTL), Layer::Plain] {
         for api in [Api::Attribute, Api::Guard, Api::Run] {
             let locks = patient().connect(&redis.url()).await.unwrap();
             let (shop, moves_before) = (Shop::new(api), moves());
@@ -185,7 +195,7 @@ async fn assert_retry_is_charged_once(framework: Framework) {
             let client = Client::connect(framework, address).await;
             client.leave_when_charged(&shop).await;
             let (charges, new_moves) = match layer {
-                Layer::FinishOnCancel => {
+                Layer::FinishOnCancel | Layer::GiveUpAfter(_) => {
                     eventually("the request moves", PATIENCE, async || {
                         moves() > moves_before
                     })
@@ -209,8 +219,7 @@ async fn assert_retry_is_charged_once(framework: Framework) {
             assert_eq!(redis.keys("lock:*").await, [""; 0]);
         }
     }
-    let mut warnings = warnings(&recorder);
-    warnings.retain(|outcome| outcome != "danger");
+    let warnings = request_warnings(&recorder);
     assert_eq!(warnings, ["body_cancelled"], "only the control warns");
 }
 
@@ -232,6 +241,46 @@ async fn actix_charges_once_after_a_disconnect() {
 #[tokio::test]
 async fn tonic_charges_once_after_a_cancelled_call() {
     assert_retry_is_charged_once(Framework::Tonic).await;
+}
+
+/// The gateway never replies. The limit ends the request long before its lease would expire.
+async fn assert_hung_request_is_given_up(framework: Framework) {
+    if ran_in_separate_process().await {
+        return;
+    }
+    let recorder = tests::events::global();
+    let redis = RedisServer::start().await;
+    for api in [Api::Attribute, Api::Guard, Api::Run] {
+        let locks = patient().connect(&redis.url()).await.unwrap();
+        let (shop, layer) = (
+            Shop::new(api),
+            Layer::GiveUpAfter(Duration::from_millis(20)),
+        );
+        let address = serve(framework, layer, &locks, &shop).await;
+        let client = Client::connect(framework, address).await;
+        client.leave_when_charged(&shop).await;
+        locks.shutdown(PATIENCE).await.unwrap();
+        assert_eq!(shop.totals(), (1, 0), "{api:?}");
+        assert_eq!(redis.keys("lock:*").await, [""; 0], "{api:?}");
+    }
+    assert_eq!(request_warnings(&recorder), ["request_unfinished"; 3]);
+    let cause = "it exceeded the `give_up_after` limit of 20ms";
+    recorder.wait_for(|it| it.message.ends_with(cause)).await;
+}
+
+#[tokio::test]
+async fn axum_gives_up_on_a_hung_request() {
+    assert_hung_request_is_given_up(Framework::Axum).await;
+}
+
+#[tokio::test]
+async fn actix_gives_up_on_a_hung_request() {
+    assert_hung_request_is_given_up(Framework::Actix).await;
+}
+
+#[tokio::test]
+async fn tonic_gives_up_on_a_hung_request() {
+    assert_hung_request_is_given_up(Framework::Tonic).await;
 }
 
 /// tonic applies its own timeout, and the client's deadline, outside every layer.

@@ -1,0 +1,187 @@
+//! `grpc()`: a tonic client cancels a call while it streams its request.
+
+use axum::Router;
+use futures_util::{StreamExt as _, TryFutureExt as _, stream};
+use tests::clock::timeout;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tonic::transport::server::TcpIncoming;
+use tonic::transport::{Endpoint, Server};
+use tonic::{Code, Request, Response, Status, Streaming};
+use tower::{Layer as _, ServiceExt as _};
+
+use super::*;
+use crate::frameworks::tonic_service::Number;
+
+#[derive(Clone, Copy, Debug)]
+enum Host {
+    Tonic,
+    AxumRouter,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Layer {
+    Plain,
+    FinishOnCancel,
+    Grpc,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Method {
+    LocksThenReads,
+    ReadsThenLocks,
+    /// Reads the stream only after the client has left.
+    ReadsLate,
+}
+
+/// The progress of a call on the server.
+#[derive(Debug, PartialEq)]
+enum Step {
+    Started,
+    Failed(Code),
+    Stored(Vec<u64>),
+}
+
+type Steps = UnboundedSender<Step>;
+
+async fn import(method: Method, mut upload: Streaming<u64>, steps: Steps) -> Result<(), Status> {
+    let lock = async || LockManager::current().unwrap().lock("import", TTL).await;
+    let _early_guard = match method {
+        Method::LocksThenReads | Method::ReadsLate => Some(lock().await?),
+        Method::ReadsThenLocks => None,
+    };
+    let mut rows = Vec::from_iter(upload.message().await?);
+    steps.send(Step::Started).unwrap();
+    if method == Method::ReadsLate {
+        let locks = LockManager::current().unwrap();
+        locks.lock("client", TTL).wait(TTL).await?.release().await;
+    }
+    let report = |status: &Status| steps.send(Step::Failed(status.code())).unwrap();
+    while let Some(row) = upload.message().await.inspect_err(report)? {
+        rows.push(row);
+    }
+    let _late_guard = match method {
+        Method::ReadsThenLocks => Some(lock().await?),
+        Method::LocksThenReads | Method::ReadsLate => None,
+    };
+    // Stands for the round trip to a database.
+    tokio::task::yield_now().await;
+    steps.send(Step::Stored(rows)).unwrap();
+    Ok(())
+}
+
+/// Returns a service for one call. The receiver closes when the server has ended or dropped it.
+fn routes(method: Method) -> (Router, UnboundedReceiver<Step>) {
+    let (steps, receiver) = unbounded_channel();
+    let steps = Arc::new(Mutex::new(Some(steps)));
+    let service = tower::service_fn(move |request: Request<Streaming<u64>>| {
+        let steps = steps.lock().unwrap().take().unwrap();
+        import(method, request.into_inner(), steps).map_ok(|()| Response::new(0))
+    });
+    let handler = async move |request: axum::extract::Request| {
+        let mut grpc = tonic::server::Grpc::new(Number);
+        grpc.client_streaming(service, request).await
+    };
+    (Router::new().fallback(handler), receiver)
+}
+
+async fn serve(host: Host, layer: Layer, locks: &LockManager, routes: Router) -> SocketAddr {
+    macro_rules! serve_with {
+        ($layer:expr) => {
+            match host {
+                Host::AxumRouter => serve_axum(routes.layer($layer)).await,
+                Host::Tonic => {
+                    let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+                    let address = incoming.local_addr().unwrap();
+                    let server = Server::builder().layer($layer).add_routes(routes.into());
+                    tokio::spawn(server.serve_with_incoming(incoming));
+                    address
+                }
+            }
+        };
+    }
+    match layer {
+        Layer::Plain => serve_with!(locks.layer()),
+        Layer::FinishOnCancel => serve_with!(locks.layer().finish_on_cancel()),
+        Layer::Grpc => serve_with!(locks.layer().finish_on_cancel().grpc()),
+    }
+}
+
+/// Sends two rows, and cancels the call once the method has started. Returns the method's last step.
+async fn cancel_upload(
+    host: Host,
+    layer: Layer,
+    method: Method,
+    is_complete: bool,
+) -> Option<Step> {
+    let (recorder, _installed) = Recorder::install();
+    let locks = LockManager::in_memory();
+    let client_is_present = locks.lock("client", TTL).await.unwrap();
+    let (routes, mut steps) = routes(method);
+    let address = serve(host, layer, &locks, routes).await;
+    let endpoint = Endpoint::new(format!("http://{address}")).unwrap();
+    let mut client = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
+    client.ready().await.unwrap();
+
+    let rest = stream::pending().take(usize::from(!is_complete));
+    let rows = Request::new(stream::iter([1, 2]).chain(rest));
+    tokio::select! {
+        biased;
+        step = timeout(PATIENCE, steps.recv()) => assert_eq!(step, Some(Some(Step::Started))),
+        reply = client.client_streaming(rows, "/import".try_into().unwrap(), Number) => panic!("{reply:?}"),
+    }
+    if method == Method::ReadsLate {
+        let is_moved = |it: &tests::events::Event| it.field("outcome") == "request_moved";
+        recorder.wait_for(is_moved).await;
+    }
+    client_is_present.release().await;
+    timeout(PATIENCE, steps.recv()).await.unwrap()
+}
+
+/// The plain layer is the control, whose method is dropped. The layer without `grpc` shows what
+/// tonic does with the stream of a method that continues.
+#[tokio::test]
+async fn cancelled_upload_is_not_stored() {
+    for host in [Host::Tonic, Host::AxumRouter] {
+        for method in [Method::LocksThenReads, Method::ReadsThenLocks] {
+            for (layer, expected) in [
+                (Layer::Plain, None),
+                (Layer::FinishOnCancel, Some(Step::Stored(vec![1, 2]))),
+                (Layer::Grpc, Some(Step::Failed(Code::Aborted))),
+            ] {
+                let step = cancel_upload(host, layer, method, false).await;
+                assert_eq!(step, expected, "{host:?}, {method:?}, {layer:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn moved_method_stores_only_a_complete_upload() {
+    for host in [Host::Tonic, Host::AxumRouter] {
+        for (is_complete, expected) in [
+            (true, Step::Stored(vec![1, 2])),
+            (false, Step::Failed(Code::Aborted)),
+        ] {
+            let step = cancel_upload(host, Layer::Grpc, Method::ReadsLate, is_complete).await;
+            assert_eq!(step, Some(expected), "{host:?}");
+        }
+    }
+}
+
+/// The usual bidirectional method returns first, and reads its request while it responds.
+#[tokio::test]
+async fn cancelled_stream_that_outlives_its_method_ends_normally() {
+    let method = tower::service_fn(async |request: hyper::Request<tonic::body::Body>| {
+        Ok::<_, Status>(Streaming::new_request(
+            Number,
+            request.into_body(),
+            None,
+            None,
+        ))
+    });
+    let layer = LockManager::in_memory().layer().finish_on_cancel().grpc();
+    let cancelled = stream::iter([Err::<Vec<u8>, _>(Status::cancelled("reset"))]);
+    let request = hyper::Request::new(axum::body::Body::from_stream(cancelled));
+    let mut upload = layer.layer(method).oneshot(request).await.unwrap();
+    assert_eq!(upload.message().await.unwrap(), None);
+}
