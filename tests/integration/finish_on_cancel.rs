@@ -12,6 +12,7 @@ use tests::{PATIENCE, eventually};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+mod invalid_calls;
 mod middleware;
 mod requests;
 mod servers;

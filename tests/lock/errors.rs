@@ -720,8 +720,9 @@ mod messages {
             error.to_string(),
             "lock \"order:7\" (template \"order:<id>\", function lock::errors::messages::pay) was requested, but no lock \
              manager is installed: call `lock_runtime::set_global_manager(lock_runtime::LockManager::connect(\
-             \"redis://…\").await?)?` once at startup, or pass one with `manager = …`. In a unit test, run the call \
-             inside `LockManager::in_memory().scope(…)`"
+             \"redis://…\").await?)?` once at startup, or pass one with `manager = …`. In a web service, add \
+             `locks.layer().finish_on_cancel()`, which covers handlers but not the tasks and streams that they \
+             start. In a unit test, run the call inside `LockManager::in_memory().scope(…)`"
         );
     }
 

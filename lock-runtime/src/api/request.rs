@@ -11,7 +11,7 @@ use crate::api::manager::LockManager;
 use crate::lock::ManagerInner;
 use crate::lock::acquire::acquire;
 use crate::lock::guard::LockGuard;
-use crate::lock::reentrancy;
+use crate::lock::{reentrancy, web_request};
 use crate::observe;
 use crate::types::call_site::CallSite;
 use crate::types::error::{LockError, LockName};
@@ -237,8 +237,7 @@ impl LockRequest {
             Ok((_, request)) => LockError::invalid_option(request.name(), OptionFault::NeedsRun),
             Err(error) => return error,
         };
-        observe::refused(&error);
-        error
+        reject(error)
     }
 
     /// Validates the request, and creates the lease that it asks for.
@@ -261,10 +260,17 @@ impl LockRequest {
         };
         let request = manager
             .request(site, keys, ttl, tag.as_deref(), options)
-            .map_err(|error| reentrancy::error_context()(error))
-            .inspect_err(observe::refused)?;
+            .map_err(reject)?;
         Ok((manager, request))
     }
+}
+
+/// Reports an invalid key or option. Marks the error if locked work has come before it, so that a
+/// client is not told to correct its request and repeat that work.
+fn reject(error: LockError) -> LockError {
+    let error = reentrancy::error_context()(web_request::mark_if_protected(error));
+    observe::refused(&error);
+    error
 }
 
 /// Renders the start of a tag. A `Display` implementation that fails or never ends yields a

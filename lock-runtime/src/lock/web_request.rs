@@ -105,17 +105,24 @@ pub(super) fn on_grant(registry: &Arc<Registry>, call: &Request, lease: &Arc<Lea
 /// Marks the error of `call` as coming after locked work, if its request is protected. Reports a
 /// busy lock if no client is left to receive that error.
 pub(super) fn on_failure(call: &Request, error: LockError) -> LockError {
-    let Ok(request) = CURRENT.try_with(Arc::clone) else {
-        return error;
-    };
     // A duplicate of finished work is not a failure.
-    let Some(first) = request.first_lease().filter(|_| !error.is_done()) else {
+    if error.is_done() {
         return error;
-    };
-    if error.is_busy() && request.reports_busy.swap(false, Ordering::Relaxed) {
+    }
+    let reports = |request: &Arc<WebRequest>| request.reports_busy.swap(false, Ordering::Relaxed);
+    if error.is_busy() && CURRENT.try_with(reports) == Ok(true) {
         observe::request_busy(call);
     }
-    error.in_body(first.granted.instant().elapsed())
+    mark_if_protected(error)
+}
+
+/// Marks `error` as coming after locked work, if the current request is protected.
+pub(crate) fn mark_if_protected(error: LockError) -> LockError {
+    let granted = |request: &Arc<WebRequest>| Some(request.first_lease()?.granted.instant());
+    match CURRENT.try_with(granted) {
+        Ok(Some(granted)) => error.in_body(granted.elapsed()),
+        _ => error,
+    }
 }
 
 /// Reports that a call was dropped while it waited or ran, if that has happened inside a protected

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use lock_runtime::StoreErrorKind;
 use tests::poll::poll_once;
 use tower::{Layer as _, Service as _, service_fn};
@@ -15,7 +15,7 @@ use super::*;
 type Outcome = Result<(), LockError>;
 
 /// Returns the response future of `handler` under the layer, as a server gets it.
-fn request<F>(locks: &LockManager, handler: F) -> impl Future<Output = Outcome> + use<F>
+pub(super) fn request<F>(locks: &LockManager, handler: F) -> impl Future<Output = Outcome> + use<F>
 where
     F: Future<Output = Outcome> + Send + 'static,
 {
@@ -152,6 +152,37 @@ async fn cancelled_wait_for_a_further_lock_is_a_warning() {
     };
     request(&locks, handler).await.unwrap();
     assert_eq!(warnings(&recorder), ["body_cancelled"]);
+}
+
+/// The last order is busy, while the other payments wait for the gateway.
+#[tokio::test(start_paused = true)]
+async fn try_join_drops_the_other_calls_and_is_named_in_the_warning() {
+    #[redis_lock(key = "order:<order_id>", ttl = TTL)]
+    async fn pay(order_id: u64, paid: Arc<AtomicUsize>) -> Outcome {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        paid.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+    for (stops_early, expected) in [(false, 3), (true, 0)] {
+        let (recorder, _installed) = Recorder::install();
+        let (locks, paid) = (LockManager::in_memory(), Arc::new(AtomicUsize::new(0)));
+        let _busy = locks.lock("order:4", TTL).await.unwrap();
+        let payments = [1, 2, 3, 4].map(|order_id| pay(order_id, Arc::clone(&paid)));
+        let handler = async move {
+            if stops_early {
+                try_join_all(payments).await.map(drop)
+            } else {
+                join_all(payments).await.into_iter().collect()
+            }
+        };
+        assert!(request(&locks, handler).await.unwrap_err().is_busy());
+        assert_eq!(paid.load(Ordering::SeqCst), expected);
+        let mut events = recorder.events().into_iter();
+        assert_eq!(
+            events.any(|it| it.message.contains("`try_join`")),
+            stops_early
+        );
+    }
 }
 
 #[tokio::test]

@@ -221,9 +221,9 @@ impl LockError {
 
     /// Records that the call came from a locked body, which may have done part of its work.
     pub(crate) fn in_body(mut self, held: Duration) -> Self {
-        use LockErrorKind::{Busy, InvalidKey, Unavailable};
+        use LockErrorKind::{Busy, InvalidKey, InvalidOption, Unavailable};
 
-        if let (Busy | Unavailable | InvalidKey, Some(details)) =
+        if let (Busy | Unavailable | InvalidKey | InvalidOption, Some(details)) =
             (self.kind(), Arc::get_mut(&mut self.0))
         {
             details.held.get_or_insert(held);
@@ -346,9 +346,9 @@ impl LockError {
     /// It is set for [`Lost`](LockErrorKind::Lost) errors, and for an
     /// [`Unavailable`](LockErrorKind::Unavailable) error from
     /// [`Lease::extend`](crate::Lease::extend). It is also set when a nested call fails with
-    /// `Busy`, `Unavailable` or `InvalidKey`, and is then measured from the acquisition of the
-    /// outermost lock. Under `layer().finish_on_cancel()`, it is also set when a request fails to
-    /// acquire a further lock, and is measured from the request's first lock.
+    /// `Busy`, `Unavailable`, `InvalidKey` or `InvalidOption`, and is then measured from the
+    /// acquisition of the outermost lock. Under `layer().finish_on_cancel()`, it is also set when a
+    /// request fails to acquire a further lock, and is measured from the request's first lock.
     #[must_use]
     pub fn held(&self) -> Option<Duration> {
         self.0.held
@@ -490,7 +490,8 @@ impl fmt::Display for LockError {
             LockErrorKind::NotConfigured => f.write_str(
                 "was requested, but no lock manager is installed: call \
                  `lock_runtime::set_global_manager(lock_runtime::LockManager::connect(\"redis://…\").await?)?` once at \
-                 startup, or pass one with `manager = …`. In a unit test, run the call inside \
+                 startup, or pass one with `manager = …`. In a web service, add `locks.layer().finish_on_cancel()`, which \
+                 covers handlers but not the tasks and streams that they start. In a unit test, run the call inside \
                  `LockManager::in_memory().scope(…)`",
             )?,
             LockErrorKind::AlreadyConfigured => f.write_str("a global lock manager is already installed")?,
