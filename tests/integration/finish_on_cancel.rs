@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 mod invalid_calls;
 mod middleware;
+mod payment;
 mod requests;
 mod servers;
 mod streams;

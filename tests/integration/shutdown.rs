@@ -182,34 +182,6 @@ mod sigterm {
         }
     }
 
-    mod with_a_worker {
-        use std::error::Error;
-        use std::pin::pin;
-
-        use lock_runtime::LockError;
-        use tokio::sync::mpsc::{self, Receiver};
-
-        use super::super::{Duration, LockManager, terminated};
-        use super::SERVICE;
-
-        include!("shutdown/worker.rs");
-
-        async fn ship(order_id: u64) -> Result<(), LockError> {
-            println!("{}", super::log_and_pay("the worker", order_id).await?);
-            Ok(())
-        }
-
-        pub(super) async fn run(locks: LockManager) -> super::Done {
-            let (jobs, received) = mpsc::channel(2);
-            jobs.send(7).await?;
-            let jobs =
-                Some(jobs).filter(|_| std::env::var(SERVICE).unwrap() != "worker with one job");
-            work(received, locks).await?;
-            drop(jobs);
-            Ok(())
-        }
-    }
-
     #[test]
     #[ignore = "entry point of a child process"]
     fn child_process_entry_point() {
@@ -234,8 +206,7 @@ mod sigterm {
             match &*service {
                 "axum" => with_axum::run(locks).await,
                 "tonic" => with_tonic::run(locks).await,
-                _ if is_actix => with_actix::run(&service, locks).await,
-                _ => with_a_worker::run(locks).await,
+                _ => with_actix::run(&service, locks).await,
             }
         };
         let ended = if is_actix {
@@ -400,25 +371,6 @@ mod sigterm {
                 .iter()
                 .any(|line| line.contains("taken from stock"))
         );
-    }
-
-    #[tokio::test]
-    async fn worker_finishes_its_current_job_after_sigterm() {
-        let (server, child) = start("worker").await;
-        child.wait_for_line("paying 7").await;
-        child.terminate();
-        child.wait_for_line(TERMINATED).await;
-        server.set(FINISH_KEY, "").await;
-        child.wait_for_line("paid 7").await;
-        assert_exits_without_keys(&server, &child).await;
-    }
-
-    #[tokio::test]
-    async fn worker_exits_when_its_channel_closes() {
-        let (server, child) = start("worker with one job").await;
-        server.set(FINISH_KEY, "").await;
-        child.wait_for_line("paid 7").await;
-        assert_exits_without_keys(&server, &child).await;
     }
 }
 

@@ -19,9 +19,9 @@ use crate::types::error::LockError;
 /// use axum::{extract::Path, http::StatusCode};
 /// use lock_runtime::{axum::refuse, redis_lock};
 ///
-/// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish, or_else = refuse)]
-/// async fn pay(Path(order_id): Path<u64>) -> Result<String, StatusCode> {
-///     Ok(format!("paid {order_id}"))
+/// #[redis_lock(key = "report:<id>", ttl = "30s", or_else = refuse)]
+/// async fn rebuild(Path(id): Path<u64>) -> Result<String, StatusCode> {
+///     Ok(format!("rebuilt report {id}"))
 /// }
 /// # fn main() {}
 /// ```

@@ -15,7 +15,7 @@ use crate::types::error::LockError;
 /// |---|---|---|
 /// | [`Busy`](crate::LockErrorKind::Busy) | 409 | 1 s, or the [remaining time](LockError::retry_after) of a retained key |
 /// | `Busy`, and the work [is done](LockError::is_done) | 409, or 200 with [`done_is_ok`](Self::done_is_ok) | none |
-/// | `Busy` in a call from a locked function, or when one of several keys is retained after finished work | 409 | none |
+/// | `Busy` after locked work has started, or when one of several keys is retained after finished work | 409 | none |
 /// | [`Unavailable`](crate::LockErrorKind::Unavailable) before any locked function [started](LockError::held) | 503 | 1 s |
 /// | A blank or oversized value in a key, no keys or too many, before any locked function started | 400 | none |
 /// | any other error | 500 | none |
@@ -39,14 +39,13 @@ use crate::types::error::LockError;
 /// use lock_runtime::{Problem, redis_lock};
 ///
 /// #[redis_lock(
-///     key = "payment:<request_id>",
+///     key = "rebuild:<request_id>",
 ///     ttl = "30s",
 ///     hold_after_ok = "10m",
-///     on_cancel = finish,
 ///     or_else = |error| Err(Problem::from(error).done_is_ok())
 /// )]
-/// async fn pay(request_id: String) -> Result<String, Problem> {
-///     Ok(format!("paid {request_id}"))
+/// async fn rebuild(request_id: String) -> Result<String, Problem> {
+///     Ok(format!("rebuilt for request {request_id}"))
 /// }
 /// # fn main() {}
 /// ```

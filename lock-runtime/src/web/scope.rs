@@ -21,7 +21,7 @@ impl LockManager {
     ///
     /// The middleware wraps each request in [`scope`](Self::scope), even if the server spawns a
     /// task per request. The scope ends when the handler returns its response. It does not cover a
-    /// streamed response body or tasks that the handler spawns.
+    /// streamed response body, a WebSocket or tasks that the handler spawns.
     ///
     /// # Examples
     ///
@@ -30,18 +30,20 @@ impl LockManager {
     /// ```
     /// use axum::{Router, extract::Path, routing::post};
     /// use lock_runtime::{LockError, LockManager, redis_lock};
+    /// use std::time::Duration;
     ///
-    /// #[redis_lock(key = "order:<order_id>", ttl = "30s")]
-    /// async fn pay(Path(order_id): Path<u64>) -> Result<String, LockError> {
-    ///     Ok(format!("paid {order_id}"))
+    /// #[redis_lock(key = "report:<id>", ttl = "30s")]
+    /// async fn rebuild(Path(id): Path<u64>) -> Result<String, LockError> {
+    ///     Ok(format!("rebuilt report {id}"))
     /// }
     ///
     /// fn routes() -> Router {
-    ///     Router::new().route("/orders/{order_id}/pay", post(pay))
+    ///     Router::new().route("/reports/{id}/rebuild", post(rebuild))
     /// }
     ///
     /// let locks = LockManager::in_memory();
-    /// let service = routes().layer(locks.layer().finish_on_cancel());
+    /// let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60));
+    /// let service = routes().layer(layer);
     /// # drop(service);
     /// ```
     #[must_use]

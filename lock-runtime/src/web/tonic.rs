@@ -13,7 +13,7 @@ use crate::types::error::LockError;
 /// |---|---|
 /// | [`Busy`](crate::LockErrorKind::Busy) | `ABORTED` |
 /// | `Busy`, and the work [is done](LockError::is_done) | `ALREADY_EXISTS` |
-/// | `Busy` in a call from a locked function, or when one of several keys is retained after finished work | `FAILED_PRECONDITION` |
+/// | `Busy` after locked work has started, or when one of several keys is retained after finished work | `FAILED_PRECONDITION` |
 /// | [`Unavailable`](crate::LockErrorKind::Unavailable) before any locked function [started](LockError::held) | `UNAVAILABLE` |
 /// | A blank or oversized value in a key, no keys or too many, before any locked function started | `INVALID_ARGUMENT` |
 /// | any other error | `INTERNAL` |

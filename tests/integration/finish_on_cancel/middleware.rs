@@ -5,7 +5,8 @@ use axum::extract::{Path, Request};
 use futures_util::FutureExt as _;
 use tower::ServiceExt as _;
 
-use super::{Api, Arc, PATIENCE, Recorder, Shop, warnings};
+use super::{Api, Arc, PATIENCE, Recorder, Shop, eventually, serve_axum, warnings};
+use crate::frameworks::send;
 
 include!("../recipes/middleware_order.rs");
 
@@ -74,5 +75,47 @@ async fn concurrency_limit_counts_moved_requests_only_inside_the_layer() {
         shop.let_gateway_reply();
         locks.shutdown(PATIENCE).await.unwrap();
         assert_eq!(shop.totals(), (expected, expected));
+    }
+}
+
+/// A gateway leaves as many calls unanswered as the concurrency limit admits. The plain layer is
+/// the control: the timeout drops its requests.
+#[tokio::test]
+async fn service_recovers_after_hung_requests_have_filled_the_concurrency_limit() {
+    /// Skips time without leaving the clock paused, which would fire timers during network I/O.
+    async fn skip(seconds: u64) {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+    }
+
+    for (finishes, given_up) in [(false, 0), (true, 100)] {
+        let (recorder, _installed) = Recorder::install();
+        let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Guard));
+        let routes = routes(&shop).route("/health", axum::routing::get(async || ()));
+        let app = if finishes {
+            with_layers(routes, &locks)
+        } else {
+            let timeout = TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, PATIENCE);
+            let limit = GlobalConcurrencyLimitLayer::new(100);
+            routes.layer(limit).layer(locks.layer()).layer(timeout)
+        };
+        let address = serve_axum(app).await;
+        let pay = |id| async move { send(address, "POST", &format!("/{id}"), "").await.0 };
+        let clients: Vec<_> = (0..100).map(|id| tokio::spawn(pay(id))).collect();
+        eventually("every order is charged", PATIENCE, async || {
+            shop.totals().0 == 100
+        })
+        .await;
+        skip(11).await;
+        for client in clients {
+            assert_eq!(client.await.unwrap(), 504);
+        }
+        skip(61).await;
+        assert_eq!(send(address, "GET", "/health", "").await.0, 200);
+        locks.shutdown(PATIENCE).await.unwrap();
+        let mut warnings = warnings(&recorder);
+        warnings.retain(|outcome| outcome == "request_unfinished");
+        assert_eq!(warnings.len(), given_up);
     }
 }

@@ -1,5 +1,6 @@
 async fn serve(listener: TcpListener, locks: LockManager) -> Result<(), Box<dyn Error>> {
-    let (signal, layer) = (terminated(), locks.layer().finish_on_cancel());
+    let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60));
+    let signal = terminated();
     let stop = async move {
         signal.await;
         if let Err(unfinished) = locks.shutdown(Duration::from_secs(10)).await {

@@ -1,5 +1,6 @@
 async fn serve(address: SocketAddr, services: Routes, locks: LockManager) -> Result<(), Box<dyn Error>> {
-    let mut server = Server::builder().layer(locks.layer().finish_on_cancel());
+    let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60)).grpc();
+    let mut server = Server::builder().layer(layer);
     server.add_routes(services).serve_with_shutdown(address, terminated()).await?;
     Ok(locks.shutdown(Duration::from_secs(10)).await?)
 }
