@@ -288,7 +288,8 @@ impl<'a> Expansion<'a> {
         // - The body is outside `pin!`, so that another attribute sees it as expressions instead of
         //   macro tokens.
         // - The tail is an `.await`, which the compiler does not blame for a lifetime error. It
-        //   follows the value back into the user's body, as it does without the attribute.
+        //   follows the value back into the user's body, as it does without the attribute. The
+        //   user cannot add a `return` to it, so `implicit_return` is allowed there.
         // - Clippy checks the size of the error that a closure returns, but not that of an
         //   `async fn`.
         quote_spanned! {Span::mixed_site()=> {
@@ -302,6 +303,7 @@ impl<'a> Expansion<'a> {
             let redis_lock_body = #attach;
             #[allow(clippy::result_large_err)]
             let redis_lock_running = #run.#release #arguments;
+            #[allow(clippy::implicit_return)]
             #value
         }}
     }

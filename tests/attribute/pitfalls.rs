@@ -717,6 +717,41 @@ mod pitfall_15_restriction_lints {
     }
 }
 
+/// A function that returns explicitly does not trigger `implicit_return` through generated code.
+mod explicit_returns {
+    #![deny(clippy::implicit_return)]
+    #![allow(clippy::needless_return, reason = "it contradicts `implicit_return`")]
+    use super::*;
+
+    #[redis_lock(key = "o:<id>", ttl = "30s")]
+    async fn plain(id: u64) -> Outcome<u64> {
+        return Ok(id);
+    }
+
+    #[redis_lock(key = "o:<id:04>", for id in [1, 2], ttl = "30s", if = locks, hold_after_ok = "1s")]
+    async fn retained(locks: bool) -> Outcome<bool> {
+        return Ok(locks);
+    }
+
+    #[redis_lock(key = "o:<id>", ttl = "30s", on_cancel = finish, or_else = lock_runtime::skip)]
+    async fn finished(id: u64) -> Result<u64, lock_runtime::LockError> {
+        return Ok(id);
+    }
+
+    #[redis_lock(key = "o:<id>", ttl = "30s", on_lost = cancel, or_else = |_error| return 0)]
+    async fn cancellable(id: u64) -> u64 {
+        return id;
+    }
+
+    #[test]
+    fn expansion_has_no_implicit_return() {
+        assert_eq!(run(plain(1)).ok(), Some(1));
+        assert_eq!(run(retained(true)).ok(), Some(true));
+        assert_eq!(run(finished(2)).ok(), Some(2));
+        assert_eq!(run(cancellable(3)), 3);
+    }
+}
+
 /// tracing#2090: the expansion adds no braces around a body that would trigger the `unused_braces`
 /// lint.
 mod pitfall_16_unused_braces {
