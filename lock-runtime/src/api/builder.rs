@@ -115,7 +115,8 @@ impl LockManager {
     /// Creates a manager that stores its locks in memory, for tests and single-process programs.
     ///
     /// Waiting, renewal, lock loss, re-entrancy and every lock mode work as they do with Redis. The
-    /// backend uses tokio's clock, so a test with paused time can expire leases instantly.
+    /// backend uses tokio's clock, so a test with paused time can expire leases instantly. Each
+    /// such test has a separate clock, so it needs a separate manager.
     ///
     /// # Examples
     ///

@@ -29,7 +29,7 @@ impl LockManager {
     /// use std::time::Duration;
     ///
     /// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_lost = cancel)]
-    /// async fn pay(order_id: u64) -> Result<u64, LockError> {
+    /// async fn sync_order(order_id: u64) -> Result<u64, LockError> {
     ///     tokio::time::sleep(Duration::from_secs(5)).await;
     ///     Ok(order_id)
     /// }
@@ -42,14 +42,15 @@ impl LockManager {
     ///     let second = Duration::from_secs(1);
     ///
     ///     faults.give_to("order:7", "another service", 3 * second);
-    ///     let error = locks.scope(pay(7)).await.unwrap_err();
+    ///     let error = locks.scope(sync_order(7)).await.unwrap_err();
     ///     assert_eq!(error.kind(), LockErrorKind::Busy);
     ///
     ///     faults.go_down();
-    ///     assert!(locks.scope(pay(8)).await.unwrap_err().is_unavailable());
+    ///     assert!(locks.scope(sync_order(8)).await.unwrap_err().is_unavailable());
     ///     faults.recover();
     ///
-    ///     let error = faults.take_away_after("order:9", second, locks.scope(pay(9))).await.unwrap_err();
+    ///     let call = locks.scope(sync_order(9));
+    ///     let error = faults.take_away_after("order:9", second, call).await.unwrap_err();
     ///     assert_eq!((error.kind(), error.held()), (LockErrorKind::Lost, Some(second)));
     /// }
     /// ```

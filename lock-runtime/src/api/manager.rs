@@ -122,15 +122,15 @@ impl LockManager {
     /// ```
     /// use lock_runtime::{LockError, LockManager, redis_lock};
     ///
-    /// #[redis_lock(key = "order:<order_id>", ttl = "30s", on_cancel = finish)]
-    /// async fn pay_order(order_id: u64) -> Result<u64, LockError> {
+    /// #[redis_lock(key = "order:<order_id>", ttl = "30s")]
+    /// async fn sync_order(order_id: u64) -> Result<u64, LockError> {
     ///     Ok(order_id)
     /// }
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() {
     /// let locks = LockManager::in_memory();
-    /// assert_eq!(locks.scope(pay_order(123)).await.ok(), Some(123));
+    /// assert_eq!(locks.scope(sync_order(123)).await.ok(), Some(123));
     /// # }
     /// ```
     pub async fn scope<F: Future>(&self, future: F) -> F::Output {
@@ -149,18 +149,19 @@ impl LockManager {
     /// Returns the manager that annotated functions use by default: that of the enclosing
     /// [`scope`](Self::scope), or else the [global](set_global_manager) one.
     ///
+    /// A web layer provides its manager only inside a request. Call [`shutdown`](Self::shutdown) on
+    /// the manager that you created, because this function may return `None` in `main`.
+    ///
     /// # Examples
     ///
     /// ```
     /// use lock_runtime::LockManager;
-    /// use std::time::Duration;
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() {
-    /// // After the server has stopped:
-    /// if let Some(locks) = LockManager::current() {
-    ///     drop(locks.shutdown(Duration::from_secs(5)).await);
-    /// }
+    /// let locks = LockManager::in_memory();
+    /// assert!(locks.scope(async { LockManager::current() }).await.is_some());
+    /// assert!(LockManager::current().is_none());
     /// # }
     /// ```
     #[must_use]

@@ -31,6 +31,9 @@ pub use crate::types::options::OnCancel;
 ///
 /// Returns `Ok(T::default())` for a [`Busy`](crate::LockErrorKind::Busy) error.
 ///
+/// A busy lock does not mean that the work will be done, because its holder may fail or be dead.
+/// Skip only work that a later call makes up for, and never a message that you then acknowledge.
+///
 /// # Errors
 ///
 /// Returns every other error, so that a Redis outage is not mistaken for work that another process

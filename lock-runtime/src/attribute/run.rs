@@ -65,14 +65,14 @@ impl LockRequest {
     /// ```
     /// # use lock_runtime::{LockError, LockManager};
     /// # use std::time::Duration;
-    /// # async fn charge(_: u64) -> Result<u64, LockError> { Ok(250) }
+    /// # async fn recompute_total(_: u64) -> Result<u64, LockError> { Ok(250) }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), LockError> {
     /// # let locks = LockManager::in_memory();
     /// let mut total = 0;
     /// for id in [1, 2] {
     ///     let lock = locks.lock(format!("order:{id}"), Duration::from_secs(30));
-    ///     total += lock.run(async { charge(id).await }).await?;
+    ///     total += lock.run(recompute_total(id)).await?;
     /// }
     /// assert_eq!(total, 500);
     /// # Ok(())

@@ -286,19 +286,24 @@ impl Lease {
     ///
     /// # Examples
     ///
+    /// To stop an annotated function when its lease is lost, use `on_lost = cancel`, which fails the
+    /// call with [`Lost`](crate::LockErrorKind::Lost). With a guard, return an error yourself, so
+    /// that the caller does not take unfinished work for a success:
+    ///
     /// ```
-    /// # use lock_runtime::{LockError, LockManager, redis_lock};
-    /// # async fn copy_row(_: u64, _: u32) {}
-    /// #[redis_lock(key = "export:<id>", ttl = "30s", lease = lock)]
-    /// async fn export(id: u64, rows: u32) -> Result<bool, LockError> {
-    ///     let mut lost = std::pin::pin!(lock.lost());
-    ///     for row in 0..rows {
-    ///         tokio::select! {
-    ///             () = copy_row(id, row) => {}
-    ///             () = &mut lost => return Ok(false), // another call may hold the lock now
-    ///         }
-    ///     }
-    ///     Ok(true)
+    /// # use lock_runtime::LockManager;
+    /// # use std::{error::Error, time::Duration};
+    /// # async fn copy_rows() -> Result<(), Box<dyn Error + Send + Sync>> { Ok(()) }
+    /// async fn export(locks: &LockManager) -> Result<(), Box<dyn Error + Send + Sync>> {
+    ///     let lock = locks.lock("export", Duration::from_secs(30));
+    ///     let guard = lock.max_hold(Duration::from_secs(1200)).acquire().await?;
+    ///     let result = tokio::select! {
+    ///         biased;
+    ///         () = guard.lost() => Err("the lock was lost during the export".into()),
+    ///         result = copy_rows() => result,
+    ///     };
+    ///     guard.release().await;
+    ///     result
     /// }
     /// # fn main() {}
     /// ```

@@ -26,13 +26,13 @@ impl LockError {
     ///
     /// fn text(error: &LockError) -> String {
     ///     match (error.kind(), error.retry_after()) {
-    ///         (LockErrorKind::Busy, Some(left)) => format!("try again in {} s", left.as_secs()),
-    ///         _ => "try again later".to_owned(),
+    ///         (LockErrorKind::Busy, Some(left)) => format!("locked for {} s", left.as_secs()),
+    ///         _ => "failed".to_owned(),
     ///     }
     /// }
     ///
     /// let error = LockError::builder(LockErrorKind::Busy).retry_after(Duration::from_secs(3)).build();
-    /// assert_eq!(text(&error), "try again in 3 s");
+    /// assert_eq!(text(&error), "locked for 3 s");
     /// let done = LockError::builder(LockErrorKind::Busy).holder("orders-7f9c", true).build();
     /// assert!(done.is_done());
     /// ```

@@ -41,15 +41,19 @@ pub(crate) use store::{needs_runtime, not_connected};
 ///
 /// #[derive(Debug)]
 /// enum AppError {
+///     AlreadyDone,
 ///     TryAgain { after: Option<Duration> },
-///     Down(LockError),
+///     Failed(LockError),
 /// }
 ///
 /// impl From<LockError> for AppError {
 ///     fn from(error: LockError) -> Self {
 ///         match error.kind() {
+///             // Locked work had started, so a retry could repeat a part of it.
+///             _ if error.held().is_some() => Self::Failed(error),
+///             LockErrorKind::Busy if error.is_done() => Self::AlreadyDone,
 ///             LockErrorKind::Busy => Self::TryAgain { after: error.retry_after() },
-///             _ => Self::Down(error),
+///             _ => Self::Failed(error),
 ///         }
 ///     }
 /// }
@@ -294,6 +298,9 @@ impl LockError {
 
     /// Returns `true` if the lock was held or due to an earlier waiter. A later attempt may
     /// succeed.
+    ///
+    /// Check [`held`](Self::held) before you retry. If it is `Some`, the error can come from a
+    /// nested lock, and a retry repeats the work that preceded that lock.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.kind() == LockErrorKind::Busy
@@ -387,6 +394,9 @@ impl LockError {
     /// Use this to recognize a duplicate request. It is `true` only for a call that has
     /// `hold_after_ok` itself, a single key and no `hold_at_least`. For other calls, the key could
     /// be retained by `hold_at_least` after a failure, or only one of several keys could be done.
+    ///
+    /// Check [`held`](Self::held) first. If it is `Some`, the error can come from a nested lock,
+    /// and then means only that the nested call's work is done.
     ///
     /// Redis does not record which function retained the key, so work that must not be repeated
     /// needs a dedicated key.
