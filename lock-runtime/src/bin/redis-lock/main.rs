@@ -27,7 +27,7 @@ const AFTER_HELP: &str = "\
 Examples:
   redis-lock ls 'order:*'
   redis-lock run nightly-report --ttl 30s -- ./report.sh --all
-  redis-lock wait migration && ./start.sh
+  redis-lock run migration --wait 5m --kill-if-lost -- sqlx migrate run && ./start.sh
 
 Exit status:
   0   success
@@ -71,6 +71,9 @@ enum Command {
         every: Duration,
     },
     /// Wait until a lock is free, without acquiring it
+    ///
+    /// A free lock does not mean that the work is done: its holder may have failed, or may not have
+    /// started yet. To depend on the work, use `run --wait` with a program that is safe to repeat.
     Wait {
         /// Lock key, with or without the prefix
         key: String,

@@ -63,11 +63,16 @@ Signals:
   running without the lock.
 
 Examples:
-  redis-lock run nightly-report -- ./report.sh --all
-  redis-lock run migration --wait 5m --kill-if-lost -- sqlx migrate run
+  # Start a service after its migration. Every host runs this line.
+  redis-lock run migration --wait 5m --kill-if-lost -- sqlx migrate run && ./start.sh
 
-  # An hourly cron job on several hosts: one host runs it, the others exit with 0
-  redis-lock run cleanup --hold-at-least 5m --busy-status 0 -- ./cleanup.sh";
+  # A cron job on several hosts. It runs at most once: the other hosts, and a
+  # retry within 5 minutes, exit with 0 even if the job has failed.
+  redis-lock run report --hold-at-least 5m --busy-status 0 -- timeout -k 10s 1h ./report.sh
+
+  # Under a scheduler that retries. It exits with 0 only if the job succeeded,
+  # and runs the job each time that it is started.
+  redis-lock run report --wait 1m --kill-if-lost -- timeout -k 10s 1h ./report.sh";
 
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
