@@ -1,4 +1,5 @@
-//! An axum checkout that charges each order once, although its clients disconnect and retry.
+//! An axum checkout that charges each order once, although its clients disconnect and retry, or an
+//! instance is killed.
 //!
 //! ```text
 //! cargo run --example checkout                     start a temporary redis-server
@@ -8,6 +9,9 @@
 //! axum drops a handler when its client disconnects, but a request that the handler has sent to the
 //! payment gateway still arrives. Two instances of the service run in separate processes. For
 //! comparison, the route `/plain` has the same handler under a layer without `finish_on_cancel()`.
+//!
+//! No lock can help if an instance is killed between a charge and its record. The retry then calls
+//! the gateway again, and only the idempotency key prevents a second charge.
 //!
 //! The instances are stopped with SIGTERM, so the example needs a Unix system.
 
@@ -40,7 +44,7 @@ impl Shop {
     #[redis_lock(key = "order:<order_id>", ttl = "30s")]
     async fn pay(&self, order_id: u64) -> Result<(), AppError> {
         if !self.is_done(order_id, "payment").await? {
-            self.charge(order_id).await?;
+            self.charge(order_id, format!("order-{order_id}")).await?; // the idempotency key
             self.set_done(order_id, "payment").await?;
         }
         Ok(())
@@ -49,8 +53,8 @@ impl Shop {
     #[redis_lock(key = "stock:teapot", ttl = "30s", wait = "20s")]
     async fn reserve_stock(&self, order_id: u64) -> Result<(), AppError> {
         if !self.is_done(order_id, "stock").await? {
-            self.set_stock(self.stock().await? - 1).await?;
-            self.set_done(order_id, "stock").await?;
+            let left = self.stock().await? - 1;
+            self.set_stock_and_done(order_id, left).await?;
         }
         Ok(())
     }
@@ -91,7 +95,8 @@ async fn serve(shop: Shop, prefix: &str) -> support::Result {
         .connect(&std::env::var("REDIS_URL")?)
         .await?;
 
-    let finish = post(checkout).layer(locks.layer().finish_on_cancel());
+    let layer = locks.layer().finish_on_cancel();
+    let finish = post(checkout).layer(layer.give_up_after(Duration::from_secs(60)));
     let plain = post(checkout).layer(locks.layer());
     let routes = Router::new()
         .route("/finish/{order_id}", finish)

@@ -34,6 +34,9 @@ struct Line {
 ///
 /// `{stock}` is a hash tag. In Redis Cluster, keys that are locked together must be in the same
 /// slot.
+///
+/// A second call for the same order sells it again. If callers retry, check for the order's sales
+/// under the lock, as the `checkout` example does.
 #[redis_lock(key = "{stock}:<line.sku>", for line in &order.lines, ttl = "10s", wait = "30s")]
 async fn place_order(shop: &Shop, order: &Order) -> Result<(), AppError> {
     shop.sell(order).await

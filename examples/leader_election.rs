@@ -19,7 +19,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager};
-use scenario::{do_leader_work, report};
+use scenario::{do_one_step, report};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 #[path = "support/leader_election.rs"]
 mod scenario;
@@ -45,13 +47,22 @@ async fn run_node(locks: &LockManager, shutdown: impl Future) -> Result<(), Lock
             biased;
             () = guard.lost() => false,
             _ = &mut shutdown => true,
-            () = do_leader_work() => false,
+            () = lead() => false,
         };
         report(format!("stepped down: {:?}", guard.release().await));
         if stop {
             return Ok(());
         }
     }
+}
+
+/// Works until a step hangs. Without the timeout, a hung leader would renew its lease forever.
+async fn lead() {
+    while timeout(Duration::from_secs(30), do_one_step())
+        .await
+        .is_ok()
+    {}
+    tracing::warn!("a step has timed out");
 }
 
 /// Waits for the lock indefinitely, including while Redis is unavailable.
@@ -74,7 +85,7 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
     }
 }
 
-/// The main function of each process. Ctrl-C (SIGINT) shuts it down.
+/// The main function of each process. SIGTERM or Ctrl-C shuts it down.
 #[tokio::main]
 async fn node(url: &str, prefix: &str) -> support::Result {
     tracing_subscriber::fmt()
@@ -82,7 +93,15 @@ async fn node(url: &str, prefix: &str) -> support::Result {
         .with_writer(std::io::stderr)
         .init();
     let locks = LockManager::builder().prefix(prefix).connect(url).await?;
-    run_node(&locks, tokio::signal::ctrl_c()).await?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let shutdown = async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    };
+    run_node(&locks, shutdown).await?;
     // Wait for pending releases before the process exits.
     Ok(locks.shutdown(Duration::from_secs(5)).await?)
 }

@@ -9,6 +9,9 @@
 //!
 //! The business logic reads a row from SQLite, calls a payment gateway and writes the row back. For
 //! comparison, the routes under `/naive` call the same logic without a lock.
+//!
+//! A payment checks the order's state under the lock. With a real gateway, also pass an idempotency
+//! key as the `checkout` example does, because a process can be killed between the two steps.
 
 use std::env;
 use std::process::ExitCode;
@@ -22,6 +25,7 @@ use axum::{Json, Router};
 use lock_runtime::axum::refuse;
 use lock_runtime::{LockError, LockManager, redis_lock};
 use shop::{Receipt, Shop};
+use tokio::signal;
 
 #[path = "support/order_service/demo.rs"]
 mod demo;
@@ -51,6 +55,9 @@ async fn cancel_order(State(shop): State<Shop>, Path(order_id): Path<u64>) -> Re
 impl Shop {
     /// Sells one item. Buyers wait for the lock for up to 10 s. `sku` is percent-encoded in the
     /// key, so a client cannot use it to construct the key of another lock.
+    ///
+    /// Each call is a new sale, so a client that retries buys a second item. To recognize a retry,
+    /// store a request id with the sale.
     #[redis_lock(key = "stock:<self.warehouse>:<sku>", ttl = "5s", wait = "10s")]
     async fn buy(&self, sku: &str) -> Result<Receipt, AppError> {
         self.sell(sku).await
@@ -65,6 +72,7 @@ async fn buy_item(
 }
 
 fn routes(shop: Shop, locks: &LockManager) -> Router {
+    let layer = locks.layer().finish_on_cancel();
     Router::new()
         .route("/orders/{order_id}/pay", post(pay_order))
         .route("/orders/{order_id}/cancel", post(cancel_order))
@@ -72,7 +80,7 @@ fn routes(shop: Shop, locks: &LockManager) -> Router {
         .merge(demo::unlocked_routes())
         // axum drops a handler when its client disconnects. Without `finish_on_cancel`, that would
         // release the lock in the middle of a payment, and the order could be paid twice.
-        .layer(locks.layer().finish_on_cancel())
+        .layer(layer.give_up_after(Duration::from_secs(60)))
         .with_state(shop)
 }
 
@@ -111,6 +119,20 @@ impl IntoResponse for AppError {
         };
         (status, format!("{self}\n")).into_response()
     }
+}
+
+/// Returns a future that completes on SIGTERM or Ctrl-C.
+fn terminated() -> std::io::Result<impl Future<Output = ()>> {
+    #[cfg(unix)]
+    let mut terminate = signal::unix::signal(signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = signal::windows::ctrl_shutdown()?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = signal::ctrl_c() => {}
+        }
+    })
 }
 
 async fn run() -> support::Result {

@@ -1,4 +1,4 @@
-//! Runs a scheduled job once per interval, although every host starts it by its own clock.
+//! Runs a scheduled job at most once per interval, although every host starts it by its own clock.
 //!
 //! ```text
 //! cargo run --example scheduled_job                start a temporary redis-server
@@ -8,6 +8,10 @@
 //! A plain lock is not enough. The job takes 30 ms, so a host whose clock is 200 ms behind finds
 //! the lock free and runs the job again. `hold_at_least` retains the lock until every host has
 //! tried. The example runs two processes with skewed clocks.
+//!
+//! If the host that starts the job fails, hangs or is killed, no other host runs it in that
+//! interval. "Scheduled jobs" in `lock-runtime/docs/orders.md` has a form in which another host
+//! takes over.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -36,7 +40,7 @@ async fn build_report() {
     tokio::time::sleep(Duration::from_millis(30)).await;
 }
 
-/// Returns whether this host ran the job. A busy lock is expected: another host ran it.
+/// Returns whether this host ran the job. A busy lock is expected: another host has started it.
 fn ran_here(result: Result<(), LockError>) -> Result<bool, LockError> {
     match result {
         Ok(()) => Ok(true),

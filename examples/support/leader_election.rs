@@ -30,11 +30,9 @@ pub(crate) fn report(event: impl Display) {
 }
 
 /// Simulates work that only one node may do.
-pub(crate) async fn do_leader_work() {
-    loop {
-        report("working");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+pub(crate) async fn do_one_step() {
+    report("working");
+    tokio::time::sleep(Duration::from_millis(20)).await;
 }
 
 struct Event {
@@ -102,12 +100,12 @@ impl Group {
         Ok(leader)
     }
 
-    fn shut_down(&mut self, node: usize) -> Result {
-        out(format!("shutting down node {node}"));
+    fn shut_down(&mut self, node: usize, signal: &str) -> Result {
+        out(format!("shutting down node {node} with SIG{signal}"));
         let process = self.nodes[node]
             .take()
             .ok_or("the node has already exited")?;
-        process.signal("INT")?;
+        process.signal(signal)?;
         self.record(node, process.finish()?)?;
         let released = self
             .events
@@ -139,9 +137,9 @@ fn supervise() -> Result {
     group.nodes[first] = None;
 
     let mut expected = vec![first];
-    for term in 1..NODES {
+    for (term, signal) in (1..NODES).zip(["TERM", "INT"]) {
         let leader = group.await_leader(term, Duration::from_millis(300))?;
-        group.shut_down(leader)?;
+        group.shut_down(leader, signal)?;
         expected.push(leader);
     }
 

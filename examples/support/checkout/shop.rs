@@ -20,7 +20,9 @@ impl Shop {
         let database = Connection::open(file)?;
         database.execute_batch(
             "PRAGMA journal_mode = WAL;
-             CREATE TABLE charges (order_id INTEGER NOT NULL);
+             CREATE TABLE charges (
+                 order_id INTEGER NOT NULL, idempotency_key TEXT UNIQUE, calls INTEGER NOT NULL
+             );
              CREATE TABLE done (order_id INTEGER NOT NULL, step TEXT NOT NULL);
              CREATE TABLE stock (available INTEGER NOT NULL);",
         )?;
@@ -44,9 +46,12 @@ impl Shop {
         Ok(tokio::task::spawn_blocking(blocking).await??)
     }
 
-    /// Simulates a payment gateway, which takes the money before it replies.
-    pub(crate) async fn charge(&self, order_id: u64) -> Result<(), AppError> {
-        self.query(move |db| db.execute("INSERT INTO charges VALUES (?1)", [order_id]))
+    /// Simulates a payment gateway, which takes the money before it replies. It charges once for
+    /// each idempotency key.
+    pub(crate) async fn charge(&self, order_id: u64, key: String) -> Result<(), AppError> {
+        let charge = "INSERT INTO charges VALUES (?1, ?2, 1)
+                      ON CONFLICT DO UPDATE SET calls = calls + 1";
+        self.query(move |db| db.execute(charge, (order_id, key)))
             .await?;
         tokio::time::sleep(GATEWAY_LATENCY).await;
         Ok(())
@@ -80,14 +85,29 @@ impl Shop {
         .await
     }
 
+    /// Returns the number of calls that the gateway has received, including duplicates.
+    pub(crate) async fn gateway_calls(&self) -> Result<usize, AppError> {
+        self.query(|db| db.query_row("SELECT sum(calls) FROM charges", [], |row| row.get(0)))
+            .await
+    }
+
     pub(crate) async fn stock(&self) -> Result<i64, AppError> {
         self.query(|db| db.query_row("SELECT available FROM stock", [], |row| row.get(0)))
             .await
     }
 
-    pub(crate) async fn set_stock(&self, stock: i64) -> Result<(), AppError> {
-        self.query(move |db| db.execute("UPDATE stock SET available = ?1", [stock]))
-            .await
-            .map(drop)
+    /// Uses one transaction, so that a retry after a crash cannot take a second item.
+    pub(crate) async fn set_stock_and_done(
+        &self,
+        order_id: u64,
+        stock: i64,
+    ) -> Result<(), AppError> {
+        self.query(move |db| {
+            let transaction = db.unchecked_transaction()?;
+            transaction.execute("UPDATE stock SET available = ?1", [stock])?;
+            transaction.execute("INSERT INTO done VALUES (?1, 'stock')", [order_id])?;
+            transaction.commit()
+        })
+        .await
     }
 }

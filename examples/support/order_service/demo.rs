@@ -12,8 +12,8 @@ use support::{Result, out};
 use tokio::net::TcpListener;
 use tracing::Level;
 
-use crate::load;
 use crate::shop::{IN_STOCK, ITEMS, ORDERS, Shop};
+use crate::{load, terminated};
 
 const HELP: &str = "\
 An order service whose handlers are protected by #[redis_lock].
@@ -53,8 +53,8 @@ impl Mode {
         }
     }
 
-    /// Serves the routes on a temporary database until the load test finishes or the user presses
-    /// Ctrl-C.
+    /// Serves the routes on a temporary database until the load test finishes or the process receives
+    /// SIGTERM or Ctrl-C.
     pub(crate) async fn serve(self, routes: impl FnOnce(Shop) -> Router) -> Result {
         let (address, gateway_latency) = match self {
             Self::LoadTest => (([127, 0, 0, 1], 0).into(), Duration::from_millis(20)),
@@ -72,8 +72,9 @@ impl Mode {
 
         let server = axum::serve(listener, routes(shop.clone()));
         if let Self::Serve(_) = self {
+            let signal = terminated()?;
             out(curl_commands(address));
-            return Ok(server.with_graceful_shutdown(ctrl_c()).await?);
+            return Ok(server.with_graceful_shutdown(signal).await?);
         }
         tokio::select! {
             stopped = server => Err(format!("the server stopped: {stopped:?}").into()),
@@ -97,14 +98,6 @@ pub(crate) fn unlocked_routes() -> Router<Shop> {
         .route("/naive/orders/{order_id}/pay", post(pay))
         .route("/naive/orders/{order_id}/cancel", post(cancel))
         .route("/naive/stock/{sku}/buy", post(buy))
-}
-
-async fn ctrl_c() {
-    if let Err(error) = tokio::signal::ctrl_c().await {
-        tracing::error!(%error, "cannot listen for Ctrl-C");
-        std::future::pending::<()>().await;
-    }
-    out("\nShutting down.");
 }
 
 fn curl_commands(address: SocketAddr) -> String {
