@@ -10,7 +10,7 @@ const TTL: std::time::Duration = std::time::Duration::from_secs(60);
 
 #[expect(
     clippy::unused_async,
-    reason = "the example's `charge` is a placeholder"
+    reason = "the example's `copy_to_warehouse` is a placeholder"
 )]
 mod from_set_nx {
     use super::*;
@@ -24,11 +24,11 @@ mod from_set_nx {
         let mut old = patient_connection(&redis::Client::open(server.url()).unwrap()).await;
 
         let held = new.lock("order:7", TTL).acquire().await.unwrap();
-        let error = pay_order(&mut old, 7, "old").await.unwrap_err();
+        let error = sync_order(&mut old, 7, "old").await.unwrap_err();
         assert_eq!(error.to_string(), "busy");
         assert_eq!(held.release().await, ReleaseOutcome::Released);
 
-        pay_order(&mut old, 7, "old").await.unwrap();
+        sync_order(&mut old, 7, "old").await.unwrap();
         assert!(!server.exists(KEY).await);
     }
 }

@@ -445,10 +445,10 @@ async fn readme_example_finishes_a_payment_after_sigterm_outside_the_workspace()
     const PAYMENT: &str = r#"
         println!("charged");
         tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await.unwrap();
-        println!("recorded");
-        if order_id == 0"#;
+        set_paid(order_id).await?;
+        println!("recorded");"#;
     let service = ReadmeService::start("sigterm", "2024", |example| {
-        example.replace("if order_id == 0", PAYMENT)
+        example.replace("set_paid(order_id).await?;", PAYMENT)
     });
     let service = service.await;
     tokio::select! {

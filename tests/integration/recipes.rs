@@ -1,5 +1,6 @@
-//! Runs the manual's recipes, which are the files in `recipes/`. Also tests the manual's advice on
-//! ACLs for connection pools and on client disconnects in actix-web.
+//! Runs the manual's recipes, which are the files in `recipes/`, except those that `recipe_faults`
+//! runs. Also tests the manual's advice on ACLs for connection pools and on client disconnects in
+//! actix-web.
 
 use lock_runtime::LockManager;
 use tests::managers::patient;
@@ -69,136 +70,40 @@ mod wait_forever {
     }
 }
 
-mod one_queued {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use super::{PATIENCE, eventually, two_processes, wait_until_queued};
-
-    include!("recipes/one_queued.rs");
-
-    /// Each rebuild continues until the test adds a permit.
-    struct Site {
-        started: AtomicUsize,
-        may_finish: tokio::sync::Semaphore,
-    }
-
-    impl Site {
-        async fn rebuild(&self) {
-            self.started.fetch_add(1, Ordering::Relaxed);
-            self.may_finish.acquire().await.unwrap().forget();
-        }
-    }
-
-    #[tokio::test]
-    async fn requests_during_a_run_are_merged_into_one_later_run() {
-        let (server, one, other) = two_processes().await;
-        let site = Site {
-            started: 0.into(),
-            may_finish: tokio::sync::Semaphore::new(0),
-        };
-        let started = || site.started.load(Ordering::Relaxed);
-        let second = async {
-            eventually("the first run starts", PATIENCE, async || started() == 1).await;
-            request_rebuild(&other, &site).await
-        };
-        let others = async {
-            wait_until_queued(&server, "rebuild:running").await;
-            for locks in [&one, &other] {
-                assert!(!request_rebuild(locks, &site).await.unwrap());
-            }
-            assert_eq!(started(), 1);
-            site.may_finish.add_permits(2);
-        };
-        let (first, second, ()) = tokio::join!(request_rebuild(&one, &site), second, others);
-        assert!(first.unwrap() && second.unwrap());
-        assert_eq!(started(), 2);
-    }
-}
-
 mod stale_locks {
     use super::{RedisServer, TTL, patient};
 
     include!("recipes/stale_locks.rs");
 
     #[tokio::test]
-    async fn only_the_dead_owners_unfinished_locks_are_removed() {
+    async fn only_the_dead_owners_unfinished_locks_that_match_are_removed() {
         let server = RedisServer::start().await;
         let url = server.url();
         let dead = patient().owner("dead").connect(&url).await.unwrap();
         let alive = patient().owner("alive").connect(&url).await.unwrap();
         for request in [
             dead.lock("order:1", TTL),
-            dead.lock_all(["stock:a", "stock:b"], TTL),
-            dead.lock("catalog", TTL).shared(),
+            dead.lock_all(["order:2", "order:3"], TTL),
+            dead.lock("order:4", TTL).shared(),
+            dead.lock("export:7", TTL),
         ] {
             drop(request.await.unwrap().detach());
         }
-        let done = dead.lock("done", TTL).hold_at_least(TTL).await.unwrap();
+        let done = dead.lock("order:5", TTL).hold_at_least(TTL).await.unwrap();
         done.release().await;
-        let _reader = alive.lock("catalog", TTL).shared().await.unwrap();
-        let _holder = alive.lock("order:2", TTL).await.unwrap();
+        let _reader = alive.lock("order:4", TTL).shared().await.unwrap();
+        let _holder = alive.lock("order:6", TTL).await.unwrap();
 
-        assert!(clear_locks_of(&alive, "dead").await.unwrap());
+        assert!(clear_locks_of(&alive, "dead", "order:*").await.unwrap());
         let left = alive.list("*").await.unwrap().locks;
         let left: Vec<_> = left.iter().map(|lock| (&*lock.key, lock.count)).collect();
-        assert_eq!(
-            left,
-            [("lock:catalog", 1), ("lock:done", 1), ("lock:order:2", 1)]
-        );
-    }
-}
-
-mod leader {
-    use std::sync::Arc;
-
-    use super::*;
-
-    include!("recipes/leader.rs");
-
-    /// A candidate in the leader election. Its mutex is locked while it is the leader.
-    #[derive(Default)]
-    struct Node(tokio::sync::Mutex<()>);
-
-    impl Node {
-        async fn do_leader_work(&self) {
-            let _leading = self.0.lock().await;
-            std::future::pending::<()>().await;
-        }
-
-        fn is_leader(&self) -> bool {
-            self.0.try_lock().is_err()
-        }
-    }
-
-    fn spawn_node(locks: LockManager) -> (Arc<Node>, tokio::task::JoinHandle<()>) {
-        let node = Arc::<Node>::default();
-        let in_task = Arc::clone(&node);
-        (
-            node,
-            tokio::spawn(async move { locks.scope(run_node(&in_task)).await }),
-        )
-    }
-
-    #[tokio::test]
-    async fn leader_steps_down_when_its_lease_is_lost_and_is_later_reelected() {
-        let (server, one, other) = two_processes().await;
-        let (first, _first_task) = spawn_node(one);
-        eventually("the first node leads", PATIENCE, async || first.is_leader()).await;
-        let (second, second_task) = spawn_node(other);
-        wait_until_queued(&server, "leader").await;
-        assert!(!second.is_leader());
-
-        server.del("lock:leader").await;
-        eventually("only the second node leads", PATIENCE, async || {
-            second.is_leader() && !first.is_leader()
-        })
-        .await;
-
-        second_task.abort();
-        eventually("the first node leads again", PATIENCE, async || {
-            first.is_leader()
-        })
-        .await;
+        let expected = [
+            "lock:export:7",
+            "lock:order:4",
+            "lock:order:5",
+            "lock:order:6",
+        ];
+        assert_eq!(left, expected.map(|key| (key, 1)));
     }
 }
 
@@ -252,68 +157,18 @@ mod streaming {
     }
 }
 
-mod cache {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use super::*;
-
-    include!("recipes/cache.rs");
-
-    static BUILDS: AtomicUsize = AtomicUsize::new(0);
-
-    struct Cache(RedisServer);
-
-    impl Cache {
-        async fn get(&self, id: u64) -> Option<String> {
-            self.0.get(&format!("cache:{id}")).await
-        }
-
-        async fn set(&self, id: u64, report: &str) {
-            self.0.set(&format!("cache:{id}"), report).await;
-        }
-    }
-
-    async fn build_report(id: u64) -> String {
-        BUILDS.fetch_add(1, Ordering::Relaxed);
-        tokio::task::yield_now().await;
-        format!("report {id}")
-    }
-
-    #[tokio::test]
-    async fn cache_is_filled_once_for_concurrent_callers() {
-        let (server, one, other) = two_processes().await;
-        let cache = Cache(server);
-        // Holding the lock makes callers in both processes miss the cache.
-        let guard = one.lock("report:7", TTL).await.unwrap();
-        let calls = [&one, &other]
-            .repeat(4)
-            .into_iter()
-            .map(|locks| locks.scope(report(&cache, 7)));
-        let release = async {
-            let waiting = || one.snapshot().waiting.len() + other.snapshot().waiting.len();
-            eventually("all callers wait", PATIENCE, async || waiting() == 8).await;
-            guard.release().await;
-        };
-        let (reports, ()) = tokio::join!(futures_util::future::try_join_all(calls), release);
-        assert_eq!(reports.unwrap(), ["report 7"; 8]);
-        assert_eq!(BUILDS.load(Ordering::Relaxed), 1);
-    }
-}
-
 mod first_free {
-    use super::two_processes;
-
     include!("recipes/first_free.rs");
 
-    #[tokio::test]
-    async fn each_caller_claims_a_different_shard() {
-        let (_server, one, other) = two_processes().await;
-        let (first, guard) = claim_shard(&one, 2).await.unwrap().unwrap();
-        let (second, _guard) = claim_shard(&other, 2).await.unwrap().unwrap();
+    #[tokio::test(start_paused = true)]
+    async fn restarted_process_claims_its_shard_when_the_old_lease_expires() {
+        let locks = LockManager::in_memory();
+        let (first, _guard) = claim_shard(&locks, 2).await.unwrap();
+        let ttl = Duration::from_secs(30);
+        locks.faults().unwrap().give_to("shard:1", "killed", ttl);
+        let restarted = tokio::time::timeout(ttl * 2, claim_shard(&locks, 2));
+        let (second, _guard) = restarted.await.unwrap().unwrap();
         assert_eq!([first, second], [0, 1]);
-        assert!(claim_shard(&one, 2).await.unwrap().is_none());
-        guard.release().await;
-        assert_eq!(claim_shard(&other, 2).await.unwrap().unwrap().0, 0);
     }
 }
 
@@ -329,7 +184,7 @@ mod cluster_slots {
         let cluster = ClusterSet::start_small().await;
         let untagged = patient().connect(&cluster.url()).await.unwrap();
         let error = untagged
-            .scope(transfer(1, 2))
+            .scope(reconcile(1, 2))
             .await
             .unwrap_err()
             .to_string();
@@ -339,7 +194,7 @@ mod cluster_slots {
             .connect_timeout(PATIENCE)
             .response_timeout(PATIENCE);
         let tagged = tagged.connect(&cluster.url()).await.unwrap();
-        tagged.scope(transfer(1, 2)).await.unwrap();
+        tagged.scope(reconcile(1, 2)).await.unwrap();
         let _guard = tagged
             .lock_all(["account:1", "account:2"], TTL)
             .await

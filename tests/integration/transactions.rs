@@ -31,15 +31,26 @@ async fn approved(_id: u64, _left: i64) -> Result<(), AppError> {
 include!("transactions/withdraw.rs");
 include!("transactions/deposit.rs");
 
-/// Creates a database in which account 7 has a balance of 100, and opens two connections to it.
-fn bank() -> (TempDir, [Connection; 2]) {
-    let dir = tests::temp_dir();
-    let open = || Connection::open(dir.path().join("bank.sqlite")).unwrap();
-    let connections = [open(), open()];
-    connections[0]
-        .execute_batch("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER); INSERT INTO accounts VALUES (7, 100)")
-        .unwrap();
-    (dir, connections)
+/// Opens a new connection for each caller.
+struct Pool(TempDir);
+
+impl Pool {
+    fn get(&self) -> Result<Connection, rusqlite::Error> {
+        Connection::open(self.0.path().join("bank.sqlite"))
+    }
+}
+
+/// Creates a database in which account 7 has a balance of 100, and opens a connection to it.
+fn bank() -> (Pool, Connection) {
+    let pool = Pool(tests::temp_dir());
+    let db = pool.get().unwrap();
+    db.execute_batch(
+        "CREATE TABLE requests (id TEXT PRIMARY KEY);
+         CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER);
+         INSERT INTO accounts VALUES (7, 100)",
+    )
+    .unwrap();
+    (pool, db)
 }
 
 /// Returns the balance that the next holder sees. This function has no `wait` option, so it fails
@@ -53,12 +64,25 @@ async fn read(db: &Connection, id: u64) -> Result<i64, AppError> {
 /// (guarantee 1).
 #[tokio::test]
 async fn next_holder_sees_data_committed_inside_the_previous_body() {
-    let (_dir, [mut db, other]) = bank();
+    let (pool, other) = bank();
     let scenario = async {
-        assert_eq!(withdraw(&mut db, 7, 30).await.unwrap(), 70);
+        assert_eq!(withdraw(&pool, "a", 7, 30).await.unwrap(), 70);
         assert_eq!(read(&other, 7).await.unwrap(), 70);
-        deposit(&mut db, 7, 5).await.unwrap();
+        deposit(&pool, "b", 7, 5).await.unwrap();
         assert_eq!(read(&other, 7).await.unwrap(), 75);
+    };
+    LockManager::in_memory().scope(scenario).await;
+}
+
+#[tokio::test]
+async fn retry_after_the_commit_fails_and_changes_nothing() {
+    let (pool, other) = bank();
+    let scenario = async {
+        for is_first in [true, false] {
+            assert_eq!(withdraw(&pool, "a", 7, 30).await.is_ok(), is_first);
+            assert_eq!(deposit(&pool, "b", 7, 5).await.is_ok(), is_first);
+            assert_eq!(balance(&other, 7).unwrap(), 75);
+        }
     };
     LockManager::in_memory().scope(scenario).await;
 }
@@ -67,7 +91,8 @@ async fn next_holder_sees_data_committed_inside_the_previous_body() {
 /// commits.
 #[tokio::test]
 async fn lock_is_released_before_the_callers_commit() {
-    let (_dir, [mut db, other]) = bank();
+    let (pool, other) = bank();
+    let mut db = pool.get().unwrap();
     let scenario = async {
         let transaction = db.transaction().unwrap();
         add(&transaction, 7, 5).await.unwrap();
@@ -85,9 +110,9 @@ async fn lock_is_released_before_the_callers_commit() {
 /// A body that is cancelled because its lease was lost leaves no changes (guarantees 1 and 4).
 #[tokio::test]
 async fn lost_lease_rolls_back_the_transaction() {
-    let (_dir, [mut db, other]) = bank();
+    let (pool, other) = bank();
     let locks = LockManager::in_memory();
-    let call = locks.scope(withdraw(&mut db, 7, 30));
+    let call = locks.scope(withdraw(&pool, "a", 7, 30));
     let lost = locks
         .faults()
         .unwrap()
@@ -95,7 +120,7 @@ async fn lost_lease_rolls_back_the_transaction() {
         .await;
     assert!(matches!(lost, Err(AppError::Lock(error)) if error.kind() == LockErrorKind::Lost));
     assert_eq!(balance(&other, 7).unwrap(), 100);
-    assert_eq!(locks.scope(withdraw(&mut db, 7, 30)).await.unwrap(), 70);
+    assert_eq!(locks.scope(withdraw(&pool, "a", 7, 30)).await.unwrap(), 70);
 }
 
 /// A documented limit: like any other caller, a middleware commits after the lock is released.
@@ -145,9 +170,9 @@ mod transaction_middleware {
 
     #[tokio::test]
     async fn middleware_commits_after_the_lock_is_released() {
-        let (_dir, [db, other]) = bank();
+        let (pool, other) = bank();
         let bank = Arc::new(Bank {
-            db: db.into(),
+            db: pool.get().unwrap().into(),
             other: other.into(),
             seen: Mutex::default(),
         });

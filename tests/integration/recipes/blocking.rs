@@ -3,7 +3,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 fn compact(runtime: &Handle, locks: &LockManager, index: &Index) -> Result<(), LockError> {
-    let guard = runtime.block_on(locks.lock("index", Duration::from_secs(30)).renew().acquire())?;
+    let lock = locks.lock("index", Duration::from_secs(30)).max_hold(Duration::from_secs(3600));
+    let guard = runtime.block_on(lock.acquire())?;
     index.compact();
     runtime.block_on(guard.release());
     Ok(())

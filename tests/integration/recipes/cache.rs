@@ -1,19 +1,19 @@
-use lock_runtime::{LockError, redis_lock};
+use lock_runtime::redis_lock;
 
-async fn report(cache: &Cache, id: u64) -> Result<String, LockError> {
-    match cache.get(id).await {
+async fn report(cache: &Cache, id: u64) -> anyhow::Result<String> {
+    match cache.get(id).await? {
         Some(report) => Ok(report),
         None => fill(cache, id).await,
     }
 }
 
-#[redis_lock(key = "report:<id>", ttl = "30s", wait = "30s")]
-async fn fill(cache: &Cache, id: u64) -> Result<String, LockError> {
+#[redis_lock(key = "report:<id>", ttl = "30s", wait = "40s", on_lost = cancel)]
+async fn fill(cache: &Cache, id: u64) -> anyhow::Result<String> {
     // Another caller may have filled the cache while this one waited.
-    if let Some(report) = cache.get(id).await {
+    if let Some(report) = cache.get(id).await? {
         return Ok(report);
     }
-    let report = build_report(id).await;
-    cache.set(id, &report).await;
+    let report = build_report(id).await?;
+    cache.set(id, &report).await?;
     Ok(report)
 }

@@ -4,7 +4,7 @@ fn builder() -> LockManagerBuilder {
     LockManager::builder().prefix("lock:{bank}:")
 }
 
-#[redis_lock(key = "account:<from>", key = "account:<to>", ttl = "30s", wait = "5s", on_cancel = finish)]
-async fn transfer(from: u64, to: u64) -> Result<(), LockError> {
+#[redis_lock(key = "account:<one>", key = "account:<other>", ttl = "30s", wait = "5s")]
+async fn reconcile(one: u64, other: u64) -> Result<(), LockError> {
     Ok(())
 }

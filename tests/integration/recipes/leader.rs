@@ -1,10 +1,12 @@
-use lock_runtime::{LockError, redis_lock};
+use lock_runtime::redis_lock;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
-#[redis_lock(key = "leader", ttl = "10s", renew, wait = Duration::MAX, on_lost = cancel)]
-async fn lead(node: &Node) -> Result<(), LockError> {
-    node.do_leader_work().await;
-    Ok(())
+#[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX, on_lost = cancel)]
+async fn lead(node: &Node) -> anyhow::Result<()> {
+    loop {
+        timeout(Duration::from_secs(30), node.do_one_step()).await??;
+    }
 }
 
 async fn run_node(node: &Node) {
@@ -12,6 +14,6 @@ async fn run_node(node: &Node) {
         if let Err(error) = lead(node).await {
             eprintln!("not the leader: {error}");
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
     }
 }

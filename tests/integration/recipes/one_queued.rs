@@ -1,15 +1,16 @@
-use lock_runtime::{LockError, LockManager};
-use std::time::Duration;
+use lock_runtime::redis_lock;
 
-/// Returns `false` if another call is already queued.
-async fn request_rebuild(locks: &LockManager, site: &Site) -> Result<bool, LockError> {
-    let lock = |key| locks.lock(key, Duration::from_secs(30)).renew();
-    let Some(queued) = lock("rebuild:queued").try_acquire().await? else {
-        return Ok(false);
-    };
-    let running = lock("rebuild:running").wait(Duration::MAX).acquire().await?;
-    queued.release().await; // before the work, so that a later request queues another run
-    site.rebuild().await;
-    running.release().await;
-    Ok(true)
+async fn request_rebuild(site: &Site) -> anyhow::Result<()> {
+    let wanted = site.increment_version().await?;
+    rebuild_up_to(site, wanted).await
+}
+
+#[redis_lock(key = "rebuild:<site.id>", ttl = "30s", renew, max_hold = "20m", on_lost = cancel, wait = "1h")]
+async fn rebuild_up_to(site: &Site, wanted: u64) -> anyhow::Result<()> {
+    if site.built_version().await? < wanted {
+        let version = site.version().await?; // before the work, so that a later request causes another run
+        site.rebuild().await?;
+        site.set_built_version(version).await?;
+    }
+    Ok(())
 }

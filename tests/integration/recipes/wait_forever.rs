@@ -1,8 +1,8 @@
 use lock_runtime::{LockError, redis_lock};
 use std::time::Duration;
 
-#[redis_lock(key = "migrations", ttl = "30s", renew, wait = Duration::MAX)]
+#[redis_lock(key = "migrations", ttl = "30s", renew, wait = Duration::MAX, on_lost = cancel)]
 async fn migrate(database: &Database) -> Result<(), LockError> {
-    database.apply_migrations().await;
+    database.apply_migrations().await; // skips those that are already applied
     Ok(())
 }

@@ -7,8 +7,10 @@ async fn add(transaction: &Transaction<'_>, id: u64, cents: i64) -> Result<(), A
 
 /// `add` re-enters this lock, which is released after the commit.
 #[redis_lock(key = "account:<id>", ttl = "30s", wait = "5s", on_cancel = hold)]
-async fn deposit(db: &mut Connection, id: u64, cents: i64) -> Result<(), AppError> {
+async fn deposit(pool: &Pool, request: &str, id: u64, cents: i64) -> Result<(), AppError> {
+    let mut db = pool.get()?;
     let transaction = db.transaction()?;
+    transaction.execute("INSERT INTO requests (id) VALUES (?1)", [request])?;
     add(&transaction, id, cents).await?;
     transaction.commit()?;
     Ok(())
