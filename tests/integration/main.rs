@@ -16,6 +16,7 @@ mod managers;
 mod migration;
 mod monitoring;
 mod readme;
+mod recipe_faults;
 mod recipes;
 mod reporting;
 mod scripts;

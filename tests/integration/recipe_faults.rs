@@ -1,0 +1,25 @@
+//! Runs the recipes that protect a side effect under the events that `CONTRIBUTING.md` lists.
+//!
+//! Each test names the events under which its recipe does not do the work exactly once. The files
+//! in `controls/` are negative controls: plausible recipes with a fault that the harness must find.
+#![expect(clippy::unused_async, reason = "the recipes await their dependencies")]
+
+mod commands;
+mod consumer;
+mod harness;
+mod jobs;
+mod ledger;
+mod requests;
+
+const ORDERS: &str = include_str!("../../lock-runtime/docs/orders.md");
+const RECIPES: &str = include_str!("../../lock-runtime/docs/recipes.md");
+
+/// Asserts that a page contains the code that a test has run, or the limit that it has found.
+#[track_caller]
+fn assert_documented(page: &str, text: &str) {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(
+        words(page).contains(&words(text)),
+        "not documented:\n{text}"
+    );
+}

@@ -1,0 +1,208 @@
+//! Runs the command lines of `cli.md` and of the command's help in a shell.
+
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tests::process::Process;
+use tests::server::RedisServer;
+use tests::{PATIENCE, TempDir, eventually, temp_dir};
+
+use super::assert_documented;
+use super::ledger::Ledger;
+
+const REDIS_LOCK: &str = env!("CARGO_BIN_EXE_redis-lock-to-test");
+const PROGRAM: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/integration/recipe_faults/program.sh"
+);
+const PAGE: &str = include_str!("../../../lock-runtime/docs/cli.md");
+
+/// What happens to the first run of a job.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Event {
+    Error,
+    Hang,
+    Kill,
+    Terminate,
+    /// Redis is down, so the job never starts.
+    Outage,
+    LeaseLost,
+}
+
+use Event::{Error, Hang, Kill, LeaseLost, Outage, Terminate};
+
+/// Returns the only command line of the manual that contains `text`. The help must show it too.
+fn documented(text: &str) -> &'static str {
+    let is_wanted = |line: &&str| line.starts_with("redis-lock ") && line.contains(text);
+    let [line] = PAGE.lines().filter(is_wanted).collect::<Vec<_>>()[..] else {
+        panic!("cli.md must have one command line with {text:?}");
+    };
+    let help = Command::new(REDIS_LOCK).args(["help", "run"]).output();
+    assert_documented(&String::from_utf8(help.unwrap().stdout).unwrap(), line);
+    line
+}
+
+/// A Redis server, and a folder with the ledger and the programs.
+struct Hosts {
+    server: RedisServer,
+    folder: TempDir,
+    ledger: Ledger,
+}
+
+impl Hosts {
+    async fn new() -> Self {
+        let folder = temp_dir();
+        for name in ["redis-lock", "sqlx", "report.sh", "start.sh"] {
+            std::os::unix::fs::symlink(PROGRAM, folder.path().join(name)).unwrap();
+        }
+        Self {
+            server: RedisServer::start().await,
+            ledger: Ledger::open(folder.path()),
+            folder,
+        }
+    }
+
+    /// Starts a command line whose job `succeeds`, `fails` or `hangs`.
+    fn start(&self, line: &str, job: &str) -> Process {
+        let folder = self.folder.path();
+        let path = format!("{}:{}", folder.display(), env::var("PATH").unwrap());
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", line])
+            .current_dir(folder)
+            .stdin(Stdio::null())
+            .stderr(Stdio::null());
+        shell.envs([
+            ("PATH", &*path),
+            ("REDIS_LOCK", REDIS_LOCK),
+            ("REDIS_URL", &*self.server.url()),
+            ("JOB", job),
+        ]);
+        Process::spawn(&mut shell).unwrap()
+    }
+
+    async fn delete_locks(&self) {
+        for key in self.server.keys("lock:*").await {
+            self.server.del(&key).await;
+        }
+    }
+
+    /// Runs a command line under `event`, which must make it fail.
+    async fn disturb(&self, line: &str, event: Event) {
+        if event == Outage {
+            self.server.kill().await;
+        }
+        let run = match event {
+            Error => self.start(line, "fails"),
+            // The timeout and the retention elapse within a second.
+            Hang => self.start(
+                &line.replace(" 1h ", " 1s ").replace(" 5m ", " 1s "),
+                "hangs",
+            ),
+            _ => self.start(line, "hangs"),
+        };
+        if matches!(event, Kill | Terminate | LeaseLost) {
+            eventually("the job starts", PATIENCE * 3, async || {
+                self.ledger.has("started")
+            })
+            .await;
+            let pid = fs::read_to_string(self.folder.path().join("pid")).unwrap();
+            let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+            match event {
+                Kill => kill_process(pid, Signal::KILL).unwrap(),
+                Terminate => kill_process(pid, Signal::TERM).unwrap(),
+                _ => self.delete_locks().await,
+            }
+        }
+        assert!(!run.wait(PATIENCE * 3).await.success(), "{event:?}: {line}");
+        if event == Outage {
+            self.server.restart().await;
+        }
+    }
+}
+
+/// Runs `first` under each event and then `second`, which must exit with 0. Returns the events after
+/// which it does so although the job has never finished.
+async fn false_successes(first: &str, second: &str, events: &[Event]) -> Vec<Event> {
+    let mut found = vec![];
+    for &event in events {
+        let hosts = Hosts::new().await;
+        hosts.disturb(first, event).await;
+        if event == Hang {
+            eventually("the lock is free", PATIENCE, async || {
+                hosts.server.keys("lock:*").await.is_empty()
+            })
+            .await;
+        }
+        let run = hosts.start(second, "succeeds");
+        if event == Kill {
+            // Deleting the dead holder's key stands for the rest of its ttl. `wait` does not queue.
+            eventually("the retry meets the lock", PATIENCE * 3, async || {
+                let is_queued = !hosts.server.keys("queue:*").await.is_empty();
+                is_queued || run.exit_status().is_some() || second.starts_with("redis-lock wait")
+            })
+            .await;
+            hosts.delete_locks().await;
+        }
+        assert!(
+            run.wait(PATIENCE * 3).await.success(),
+            "{event:?}: {second}"
+        );
+        if !hosts.ledger.has("finished") {
+            found.push(event);
+        }
+    }
+    found
+}
+
+const MIGRATION_EVENTS: [Event; 5] = [Error, Kill, Terminate, Outage, LeaseLost];
+
+#[tokio::test]
+async fn service_starts_only_after_a_successful_migration() {
+    let line = documented("./start.sh");
+    assert_eq!(false_successes(line, line, &MIGRATION_EVENTS).await, []);
+}
+
+/// Negative control.
+#[tokio::test]
+async fn service_that_waits_for_a_free_lock_starts_without_its_migration() {
+    let (migrate, start) = (
+        documented("./start.sh"),
+        "redis-lock wait migration && ./start.sh",
+    );
+    assert_eq!(
+        false_successes(migrate, start, &MIGRATION_EVENTS).await,
+        MIGRATION_EVENTS
+    );
+}
+
+#[tokio::test]
+async fn retry_by_a_scheduler_succeeds_only_if_the_job_does() {
+    let line = documented("report --wait");
+    let events = [Error, Hang, Kill, Terminate, Outage, LeaseLost];
+    assert_eq!(false_successes(line, line, &events).await, []);
+}
+
+#[tokio::test]
+async fn cron_job_runs_at_most_once_and_recovers_from_a_hang() {
+    let line = documented("--busy-status");
+    let events = [Error, Hang, Kill, Terminate, Outage];
+    assert_eq!(
+        false_successes(line, line, &events).await,
+        [Error, Kill, Terminate]
+    );
+    assert_documented(PAGE, "status 0 does not mean that it succeeded");
+
+    let hosts = Hosts::new().await;
+    for _ in 0..2 {
+        assert!(
+            hosts
+                .start(line, "succeeds")
+                .wait(PATIENCE * 3)
+                .await
+                .success()
+        );
+    }
+    assert_eq!(hosts.ledger.count("started"), 1);
+}

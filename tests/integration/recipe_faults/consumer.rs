@@ -1,0 +1,112 @@
+//! The recipe for consuming a queue.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use lock_runtime::LockManager;
+use rustix::process::{Signal, getpid, kill_process};
+use tests::process::ran_in_separate_process;
+use tests::temp_dir;
+
+use super::harness::Event::{CallerLeaves, Hang, Kill, LeaseLost, NestedBusy};
+use super::harness::Verdict::Repeated;
+use super::harness::{Reply, Work, exceptions, prepare, work};
+use super::{RECIPES, assert_documented};
+
+include!("../recipes/consumer.rs");
+
+/// The process receives SIGTERM while it ships this order.
+const TERMINATED: u64 = 15;
+
+async fn ship(order_id: u64) -> anyhow::Result<()> {
+    if order_id != TERMINATED {
+        return Ok(work().await?);
+    }
+    let mut terminate = signal(SignalKind::terminate())?;
+    kill_process(getpid(), Signal::TERM)?;
+    terminate.recv().await;
+    Ok(())
+}
+
+/// The replies that the broker has received.
+type Replies = Rc<RefCell<Vec<Reply>>>;
+
+struct Message {
+    order_id: u64,
+    replies: Replies,
+}
+
+impl Message {
+    async fn acknowledge(self) -> anyhow::Result<()> {
+        self.replies.borrow_mut().push(Reply::Done);
+        Ok(())
+    }
+
+    async fn redeliver_later(self) -> anyhow::Result<()> {
+        self.replies.borrow_mut().push(Reply::Retry);
+        Ok(())
+    }
+}
+
+struct Queue {
+    orders: VecDeque<u64>,
+    replies: Replies,
+}
+
+impl Queue {
+    fn of(orders: &[u64]) -> Self {
+        Self {
+            orders: orders.iter().copied().collect(),
+            replies: Replies::default(),
+        }
+    }
+
+    async fn receive(&mut self) -> anyhow::Result<Message> {
+        let order_id = self.orders.pop_front().expect("the queue is empty");
+        Ok(Message {
+            order_id,
+            replies: Rc::clone(&self.replies),
+        })
+    }
+}
+
+async fn deliver(_: &LockManager) -> Reply {
+    let mut queue = Queue::of(&[7]);
+    handle(queue.receive().await.unwrap()).await.unwrap();
+    queue.replies.take()[0]
+}
+
+#[test]
+fn message_is_never_lost_and_is_repeated_only_after_an_interrupted_run() {
+    let interrupted = [CallerLeaves, Hang, NestedBusy, LeaseLost, Kill];
+    assert_eq!(
+        exceptions(Work::Irreversible, deliver),
+        interrupted.map(|event| (event, Repeated))
+    );
+    assert_documented(RECIPES, include_str!("../recipes/consumer.rs"));
+    assert_documented(RECIPES, "Delivery is still at least once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_redelivery_outlasts_the_lock_of_a_dead_worker() {
+    let (folder, locks) = (temp_dir(), LockManager::in_memory());
+    prepare(folder.path(), Hang);
+    let mut dead = Box::pin(locks.scope(deliver(&locks)));
+    assert!(timeout(Duration::from_millis(1), &mut dead).await.is_err());
+    assert_eq!(locks.scope(deliver(&locks)).await, Reply::Done);
+}
+
+#[tokio::test]
+async fn sigterm_stops_the_consumer_after_the_current_message() {
+    if ran_in_separate_process().await {
+        return;
+    }
+    let mut queue = Queue::of(&[TERMINATED, 7]);
+    LockManager::in_memory()
+        .scope(consume(&mut queue))
+        .await
+        .unwrap();
+    assert_eq!(queue.replies.take(), [Reply::Done]);
+    assert_eq!(queue.orders, [7]);
+}

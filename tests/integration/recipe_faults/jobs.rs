@@ -1,0 +1,239 @@
+//! The recipes whose work can be restarted: scheduled jobs, the leader, rebuilds and the cache.
+
+use super::harness::Event::{
+    CallerLeaves, Error, Hang, Kill, LeaseLost, NestedBusy, NestedDone, Outage,
+};
+use super::harness::Verdict::{Lost, Repeated, Reported};
+use super::harness::{Event, Reply, Verdict, Work, exceptions, ledger, work};
+use super::{ORDERS, RECIPES, assert_documented};
+
+/// Under these events there is no second caller to take over, so the first gets an error.
+const WITHOUT_A_SUCCESSOR: [(Event, Verdict); 3] = [
+    (NestedBusy, Reported),
+    (NestedDone, Reported),
+    (Outage, Reported),
+];
+
+mod at_most_once {
+    use super::*;
+
+    include!("../recipes/at_most_once.rs");
+
+    async fn build_report() -> anyhow::Result<()> {
+        Ok(work().await?)
+    }
+
+    #[test]
+    fn job_starts_at_most_once_within_the_stated_limits() {
+        let found = exceptions(Work::Irreversible, async |_| nightly_report().await.into());
+        let expected = [
+            (CallerLeaves, Lost),
+            (Error, Reported),
+            (Hang, Reported),
+            (NestedBusy, Reported),
+            (NestedDone, Reported),
+            (Outage, Reported),
+            (LeaseLost, Repeated),
+            (Kill, Lost),
+        ];
+        assert_eq!(found, expected);
+        assert_documented(ORDERS, include_str!("../recipes/at_most_once.rs"));
+        assert_documented(ORDERS, "at most once, and possibly not at all");
+        assert_documented(ORDERS, "after Redis has lost the key runs the job again");
+    }
+}
+
+mod takeover {
+    use super::*;
+
+    include!("../recipes/takeover.rs");
+
+    async fn build_report(_day: &str) -> anyhow::Result<()> {
+        Ok(work().await?)
+    }
+
+    #[test]
+    fn another_host_finishes_an_interrupted_job() {
+        let found = exceptions(Work::Restartable, async |_| {
+            nightly_report("2030-01-31").await.into()
+        });
+        assert_eq!(found, WITHOUT_A_SUCCESSOR);
+        assert_documented(ORDERS, include_str!("../recipes/takeover.rs"));
+    }
+}
+
+mod leader {
+    use std::future::pending;
+
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    include!("../recipes/leader.rs");
+
+    /// A candidate that is notified once it has led and no work is left.
+    #[derive(Default)]
+    struct Node(Notify);
+
+    impl Node {
+        async fn do_one_step(&self) -> anyhow::Result<()> {
+            if !ledger().has("finished") {
+                work().await?;
+            }
+            self.0.notify_one();
+            pending().await
+        }
+
+        async fn until_idle(&self, run: impl Future) -> Reply {
+            tokio::select! {
+                _ = run => Reply::Failed,
+                () = self.0.notified() => Reply::Done,
+            }
+        }
+    }
+
+    #[test]
+    fn one_leader_finishes_the_step_under_every_event() {
+        let found = exceptions(Work::Restartable, async |_| {
+            let node = Node::default();
+            node.until_idle(run_node(&node)).await
+        });
+        assert_eq!(found, []);
+        assert_documented(RECIPES, include_str!("../recipes/leader.rs"));
+    }
+
+    mod control {
+        use super::{Hang, Lost, Node, Work, exceptions};
+
+        include!("controls/leader.rs");
+
+        impl Node {
+            async fn do_leader_work(&self) {
+                while self.do_one_step().await.is_err() {}
+            }
+        }
+
+        #[test]
+        fn hung_leader_without_a_timeout_leads_forever() {
+            let found = exceptions(Work::Restartable, async |_| {
+                let node = Node::default();
+                node.until_idle(run_node(&node)).await
+            });
+            assert_eq!(found, [(Hang, Lost)]);
+        }
+    }
+}
+
+mod rebuild {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use futures_util::future::try_join_all;
+    use lock_runtime::LockManager;
+
+    use super::super::harness::prepare;
+    use super::*;
+
+    include!("../recipes/one_queued.rs");
+
+    struct Site {
+        id: u64,
+        version: Cell<u64>,
+    }
+
+    impl Site {
+        fn new(id: u64) -> Self {
+            Self {
+                id,
+                version: 0.into(),
+            }
+        }
+
+        async fn increment_version(&self) -> anyhow::Result<u64> {
+            self.version.set(self.version.get() + 1);
+            self.version().await
+        }
+
+        async fn version(&self) -> anyhow::Result<u64> {
+            Ok(self.version.get())
+        }
+
+        async fn built_version(&self) -> anyhow::Result<u64> {
+            let is_built = |version: &u64| ledger().has(&format!("built {} {version}", self.id));
+            Ok((1..=self.version.get()).rfind(is_built).unwrap_or(0))
+        }
+
+        async fn set_built_version(&self, version: u64) -> anyhow::Result<()> {
+            ledger().record(&format!("built {} {version}", self.id));
+            Ok(())
+        }
+
+        async fn rebuild(&self) -> anyhow::Result<()> {
+            ledger().record(&format!("rebuilding {}", self.id));
+            Ok(work().await?)
+        }
+    }
+
+    /// Both callers request version 1.
+    #[test]
+    fn next_request_finishes_an_interrupted_rebuild() {
+        let found = exceptions(Work::Restartable, async |_| {
+            request_rebuild(&Site::new(7)).await.into()
+        });
+        assert_eq!(found, WITHOUT_A_SUCCESSOR);
+        assert_documented(RECIPES, include_str!("../recipes/one_queued.rs"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_takes_two_runs_for_each_site() {
+        let folder = tests::temp_dir();
+        prepare(folder.path(), Event::Duplicate);
+        let sites = [1, 2, 3].map(Site::new);
+        let request = async |site, number| {
+            // All requests arrive within the first run of their site.
+            tokio::time::sleep(Duration::from_millis(number)).await;
+            request_rebuild(site).await
+        };
+        let requests = sites
+            .iter()
+            .flat_map(|site| (0..5).map(move |number| (site, number)));
+        let burst = try_join_all(requests.map(|(site, number)| request(site, number)));
+        LockManager::in_memory().scope(burst).await.unwrap();
+        for site in sites {
+            assert_eq!(site.built_version().await.unwrap(), 5);
+            assert_eq!(ledger().count(&format!("rebuilding {}", site.id)), 2);
+        }
+    }
+}
+
+mod cache {
+    use super::*;
+
+    include!("../recipes/cache.rs");
+
+    struct Cache;
+
+    impl Cache {
+        async fn get(&self, id: u64) -> anyhow::Result<Option<String>> {
+            let report = format!("report {id}");
+            Ok(ledger().has(&report).then_some(report))
+        }
+
+        async fn set(&self, _id: u64, report: &str) -> anyhow::Result<()> {
+            ledger().record(report);
+            Ok(())
+        }
+    }
+
+    async fn build_report(id: u64) -> anyhow::Result<String> {
+        work().await?;
+        Ok(format!("report {id}"))
+    }
+
+    #[test]
+    fn one_caller_fills_the_cache() {
+        let found = exceptions(Work::Restartable, async |_| report(&Cache, 7).await.into());
+        assert_eq!(found, WITHOUT_A_SUCCESSOR);
+        assert_documented(RECIPES, include_str!("../recipes/cache.rs"));
+    }
+}

@@ -1,0 +1,17 @@
+#!/bin/sh
+# Stands for each program in the documented command lines, depending on the name of the link to it.
+case ${0##*/} in
+redis-lock)
+    echo $$ >pid
+    exec "$REDIS_LOCK" --connect-timeout 10s --response-timeout 10s "$@"
+    ;;
+sqlx | report.sh)
+    echo started >>ledger
+    case $JOB in
+    fails) exit 1 ;;
+    hangs) exec sleep 120 ;;
+    esac
+    echo finished >>ledger
+    ;;
+start.sh) ;;
+esac

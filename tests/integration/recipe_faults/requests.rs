@@ -1,0 +1,131 @@
+//! The README's handler, and the recipe for duplicate requests.
+
+use super::harness::Event::{
+    CallerLeaves, Duplicate, Hang, Kill, LeaseLost, NestedBusy, NestedDone,
+};
+use super::harness::Verdict::{Lost, Repeated, Reported};
+use super::harness::{Event, Reply, Verdict, Work, exceptions, ledger, work};
+use super::{ORDERS, assert_documented};
+
+/// The harness's gateway ignores idempotency keys, so it charges twice where the manual says that
+/// the key is needed.
+const PAYMENT_EXCEPTIONS: [(Event, Verdict); 5] = [
+    (Hang, Repeated),
+    (NestedBusy, Reported),
+    (NestedDone, Reported),
+    (LeaseLost, Repeated),
+    (Kill, Repeated),
+];
+
+mod handler {
+    use std::time::Duration;
+
+    use axum::http::{Request, header};
+    use axum::{Router, extract::Path, routing::post};
+    use lock_runtime::{LockError as AppError, LockManager, redis_lock};
+    use tower::ServiceExt as _;
+
+    use super::*;
+
+    include!("../recipes/handler.rs");
+
+    async fn is_paid(_order_id: u64) -> Result<bool, AppError> {
+        Ok(ledger().has("paid"))
+    }
+
+    async fn charge(_order_id: u64) -> Result<(), AppError> {
+        work().await
+    }
+
+    async fn set_paid(_order_id: u64) -> Result<(), AppError> {
+        ledger().record("paid");
+        Ok(())
+    }
+
+    async fn send(routes: Router) -> Reply {
+        let request = Request::post("/orders/7/pay").body(String::new());
+        let response = routes.oneshot(request.unwrap()).await.unwrap();
+        if response.status().is_success() {
+            Reply::Done
+        } else if response.headers().contains_key(header::RETRY_AFTER) {
+            Reply::Retry
+        } else {
+            Reply::Failed
+        }
+    }
+
+    #[test]
+    fn order_is_charged_once_within_the_stated_limits() {
+        let found = exceptions(Work::Irreversible, async |locks| send(routes(locks)).await);
+        assert_eq!(found, PAYMENT_EXCEPTIONS);
+        let readme = include_str!("../../../README.md");
+        for page in [
+            readme,
+            include_str!("../../../lock-runtime/README.md"),
+            include_str!("../../../lock-runtime/docs/crate.md"),
+        ] {
+            assert_documented(page, include_str!("../recipes/handler.rs"));
+        }
+        assert_documented(
+            readme,
+            "idempotency key covers a request that hangs, loses its lock or is killed",
+        );
+    }
+
+    mod control {
+        use super::*;
+
+        include!("controls/handler.rs");
+
+        #[test]
+        fn handler_without_a_check_charges_every_retry() {
+            let found = exceptions(Work::Irreversible, async |locks| send(routes(locks)).await);
+            assert_eq!(
+                found[..2],
+                [(Duplicate, Repeated), (CallerLeaves, Repeated)]
+            );
+        }
+    }
+}
+
+mod duplicates {
+    use super::*;
+
+    include!("../recipes/duplicates.rs");
+
+    async fn charge(_request_id: &str) -> Result<(), LockError> {
+        work().await
+    }
+
+    fn reply(status: u16) -> Reply {
+        match status {
+            200 => Reply::Done,
+            409 | 503 => Reply::Retry,
+            _ => Reply::Failed,
+        }
+    }
+
+    #[test]
+    fn request_is_charged_once_within_the_stated_limits() {
+        let attempt = async |_: &_| reply(status_of_payment("7".to_owned()).await);
+        assert_eq!(exceptions(Work::Irreversible, attempt), PAYMENT_EXCEPTIONS);
+        assert_documented(ORDERS, include_str!("../recipes/duplicates.rs"));
+        assert_documented(
+            ORDERS,
+            "A retry charges again if the first call was killed, hung or lost its lease",
+        );
+    }
+
+    mod control {
+        use super::*;
+
+        include!("controls/duplicates.rs");
+
+        #[test]
+        fn status_that_ignores_held_takes_a_nested_error_for_its_own() {
+            let attempt = async |_: &_| reply(status_of_payment("7".to_owned()).await);
+            let found = exceptions(Work::Irreversible, attempt);
+            assert_eq!(found[1..3], [(NestedBusy, Repeated), (NestedDone, Lost)]);
+        }
+    }
+}
