@@ -70,7 +70,7 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
     loop {
         match locks
             .lock("leader", TTL)
-            .renew()
+            .max_hold(Duration::MAX) // renews, without warning about a long hold
             .wait(Duration::from_secs(60))
             .acquire()
             .await
