@@ -110,3 +110,19 @@ async fn key_with_a_line_break_is_inspected_with_eval_ro_only_if_the_server_know
         }
     }
 }
+
+/// A lock with several keys needs scripts that the server has not loaded yet.
+#[tokio::test]
+async fn key_with_a_line_break_is_never_sent_with_a_renamed_script_command() {
+    for renamed in ["EVAL", "EVALSHA"] {
+        let server = RedisServer::start_with(&["--rename-command", renamed, ""]).await;
+        let proxy = Proxy::start(server.port());
+        let locks = patient().connect(&proxy.url()).await.unwrap();
+        let lock = locks.lock_all([TWO_LINES, "other"], TTL);
+        let guard = lock.acquire().await.unwrap();
+        assert!(locks.inspect(TWO_LINES).await.unwrap().is_some());
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
+        let is_quoted = |sent: &Command| sent.is(renamed) && has_line_break(sent);
+        assert!(!proxy.commands().iter().any(is_quoted), "{renamed}");
+    }
+}

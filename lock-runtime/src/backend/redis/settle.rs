@@ -16,7 +16,6 @@ use super::client::connection::handshake::Expected;
 use super::client::connection::{Connection, ConnectionKind};
 use super::client::error::Failure;
 use super::client::request_log::{InFlight, RequestLog};
-use super::client::script::By;
 use super::client::slots::{Slot, hash_slot};
 use super::command::LockCommand;
 use super::replay::{PendingRelease, ReleaseLog};
@@ -91,8 +90,9 @@ impl SentRequest for ConnectionKind {
             let pending = slot.zip(releases).map(|(slot, releases)| {
                 PendingRelease::begin(releases, slot, retention).since(owned.opened)
             });
-            // Sent as text, because `NOSCRIPT` would need a second request.
-            let release = LockCommand::release(target, retention).command(By::Text);
+            // Sent as text if possible, because `NOSCRIPT` would need a second request.
+            let by = owned.server.scripts.preferred_for_uncached();
+            let release = LockCommand::release(target, retention).command(by);
             let reply = owned.pipeliner.enqueue(release).await;
             if matches!(reply, Err(Failure::Closed(_))) {
                 return Settled::ConnectionEnded;

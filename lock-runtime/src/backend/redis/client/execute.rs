@@ -48,7 +48,7 @@ use super::connection::pipeline::Framing;
 use super::connection::replicas::Lane;
 use super::connection::tracking::Changes;
 use super::connection::{Connection, Waited};
-use super::encoded::Encoded;
+use super::encoded::{Encoded, has_line_break};
 use super::error::{self, Failure};
 use super::request_log::{RequestLog, Unlogged};
 use super::router::{Route, Router};
@@ -171,6 +171,19 @@ impl<'a> Execution<'a> {
         }
     }
 
+    /// Returns `true` if the server has rejected `EVAL`, and an argument has a
+    /// [line break](has_line_break). Any other request may check whether it is allowed again.
+    fn is_unsafe_as_text(&self, connection: &Connection, owned: &Owned) -> bool {
+        let splits = |argument: Arg<&[u8]>| match argument {
+            Arg::Simple(bytes) => has_line_break(&String::from_utf8_lossy(bytes)),
+            _ => false,
+        };
+        owned.server.scripts.denies(By::Text) && {
+            let command = self.command.encode(connection, By::Hash, self.is_repeat);
+            command.into_cmd().args_iter().any(splits)
+        }
+    }
+
     /// Chooses another form after an error reply. Returns `false` if the form was not the reason
     /// for the error.
     fn change_form(
@@ -200,7 +213,14 @@ impl<'a> Execution<'a> {
                 let hash = self.script(connection, By::Hash);
                 let follows_upload = self.by.is_none()
                     && owned.is_some_and(|owned| !owned.uploads.begin(&hash, sent));
-                if follows_upload { By::Hash } else { By::Text }
+                match owned {
+                    _ if follows_upload => By::Hash,
+                    Some(owned) if self.is_unsafe_as_text(connection, owned) => {
+                        owned.load_script(self.script(connection, By::Text));
+                        By::Hash
+                    }
+                    _ => By::Text,
+                }
             }
             // The form of a resumed request is unknown, so any rejection may be due to it.
             Form::Resumed if error::has_changed_nothing(error) => return true,

@@ -48,7 +48,7 @@ impl ScriptAccess {
         self.denies(By::Hash) && self.denies(By::Text)
     }
 
-    fn denies(&self, by: By) -> bool {
+    pub(crate) fn denies(&self, by: By) -> bool {
         self.flag(by).load(Ordering::Relaxed)
     }
 
