@@ -228,6 +228,7 @@ async fn usage_errors_never_quote_a_password() {
             &["run", "job", "-u redis://:s3cret@host", "--", "true"],
             "-u",
         ),
+        (&["ls", "--url\tredis://job:s3cret@host"], "'--…'"),
         (&[URL, "ls"], "'redis://…'"),
         (&["show", "job", URL], "'redis://…'"),
         (&["help", URL], "'redis://…'"),

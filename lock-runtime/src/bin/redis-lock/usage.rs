@@ -3,15 +3,15 @@
 use std::env::args_os;
 use std::ffi::OsString;
 
-use clap::Parser;
+use clap::{Error, Parser};
 
 /// Like [`Parser::parse`]. An error quotes the offending argument, which may be a misplaced
 /// connection URL, so it is produced again from masked arguments.
 pub(crate) fn parse<T: Parser>() -> T {
     T::try_parse().unwrap_or_else(|error| {
-        let masked = T::try_parse_from(args_os().map(mask));
-        // If only the original fails, an argument was not UTF-8. That error does not quote it.
-        masked.err().unwrap_or(error).exit()
+        let masked = T::try_parse_from(args_os().map(mask)).err();
+        // An error that has only a kind quotes nothing.
+        masked.unwrap_or_else(|| Error::new(error.kind())).exit()
     })
 }
 
@@ -30,7 +30,8 @@ fn mask(argument: OsString) -> OsString {
     let flag = text
         .find(['=', ' '])
         .filter(|end| text.starts_with('-') && is_name(&text[..*end]));
-    let (flag, value) = text.split_at(flag.map_or(0, |end| end + 1));
+    let dashes = text.len() - text.trim_start_matches('-').len();
+    let (flag, value) = text.split_at(flag.map_or(dashes, |end| end + 1));
     match value.split_once("://") {
         Some((scheme, _)) if is_name(scheme) => format!("{flag}{scheme}://…").into(),
         _ => format!("{flag}…").into(),
