@@ -83,6 +83,20 @@ async fn each_run_of_provider_failures_logs_one_warning() {
     }
 }
 
+/// The message is cut off inside the long password, and has no line break.
+#[tokio::test]
+async fn warning_has_no_part_of_a_long_token_or_of_a_line_from_a_file() {
+    for password in [PASSWORD.repeat(100), format!("{PASSWORD}\n")] {
+        let (recorder, _installed) = Recorder::install();
+        let server = RedisServer::start().await;
+        server.config_set("requirepass", &password).await;
+        let (identity, _locks) = Identity::connect(&server.url(), password.leak()).await;
+        identity.is_down.store(true, Ordering::SeqCst);
+        identity.wait_for_calls(2).await;
+        assert_names_the_cause(&refresh_warnings(&recorder)[0], "cannot exchange the token");
+    }
+}
+
 #[tokio::test]
 async fn connections_of_one_manager_share_the_warning() {
     let (recorder, _installed) = Recorder::install();

@@ -323,12 +323,18 @@ impl ConnectConfig {
             .split(", with args beginning with")
             .next()
             .unwrap_or(text);
-        match lock(&self.password)
-            .as_deref()
-            .filter(|password| !password.is_empty())
-        {
-            Some(password) => text.replace(password, "…"),
-            None => text.to_owned(),
+        let password = lock(&self.password).clone().unwrap_or_default();
+        // Error messages replace control characters, such as the end of a line in a file.
+        let password = password.trim();
+        if password.is_empty() {
+            return text.to_owned();
+        }
+        let text = text.replace(password, "…");
+        // A long message may have been cut off inside a token.
+        let start: String = password.chars().take(16).collect();
+        match text.split_once(&start) {
+            Some((before, _)) if start != password => format!("{before}…"),
+            _ => text,
         }
     }
 }
