@@ -111,7 +111,7 @@ pub(super) async fn work() -> Result<(), LockError> {
         Some(Event::NestedBusy) => nested().await?,
         Some(Event::Kill) => {
             kill_process(getpid(), Signal::KILL).unwrap();
-            pending().await
+            pending::<()>().await;
         }
         Some(_) => sleep(Duration::from_secs(3)).await,
         None => sleep(STEP).await,
@@ -160,7 +160,7 @@ pub(super) fn exceptions(
         Event::LeaseLost,
         Event::Kill,
     ];
-    let exception = |event| {
+    let exception = move |event| {
         let folder = temp_dir();
         prepare(folder.path(), event);
         if event == Event::Kill {
