@@ -164,11 +164,10 @@ impl Client {
     }
 }
 
-/// Returns the warnings, except those about the server's settings and about a repeated release. The
-/// release of a dropped request is repeated if a busy machine stalls its runtime.
+/// Returns the warnings, except those about the server's settings.
 fn request_warnings(recorder: &Recorder) -> Vec<String> {
     let mut warnings = warnings(recorder);
-    warnings.retain(|outcome| outcome != "danger" && outcome != "unknown");
+    warnings.retain(|outcome| outcome != "danger");
     warnings
 }
 
