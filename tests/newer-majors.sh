@@ -15,7 +15,7 @@ fi
 project="$(mktemp -d)"
 trap 'rm -rf "$project"' EXIT
 cargo init --quiet --vcs none --name probe "$project"
-for crate in $(cut -d ' ' -f 1 <<<"$supported" | sort -u); do
+cut -d ' ' -f 1 <<<"$supported" | sort -u | while read -r crate; do
     # This selects the newest version that is not a pre-release.
     cargo add --quiet --ignore-rust-version --manifest-path "$project/Cargo.toml" "$crate"
     newest="$(sed -n "s/^$crate = \"\(.*\)\"/\1/p" "$project/Cargo.toml")"
