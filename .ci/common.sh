@@ -76,8 +76,10 @@ install_ruff() {
 
 # install_cargo_tool NAME VERSION: installs a cargo subcommand into the build directory if it is missing.
 install_cargo_tool() {
+    # A tool's own manifest may optimize its dependencies even with --debug, which takes longer than the check.
     conda_install "$1" "$1=$2" ||
-        CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --root "$build/tools/$1" --version "^$2" "$1"
+        CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --config 'profile.dev.package."*".opt-level=0' \
+            --root "$build/tools/$1" --version "^$2" "$1"
 }
 
 # use_toolchain VERSION TARGET...: selects a Rust version, with the standard libraries of these targets, for the rest of
