@@ -208,13 +208,16 @@ async fn assert_distinct_errors(topology: &str, path: &str) {
         .client_pem(client.pem, client.key);
     let message = async |what: &str, tls, server: &TlsServer| {
         let url = format!("rediss{topology}://127.0.0.1:{}{path}", server.port);
-        let error = patient().tls(tls).connect(&url).await.err();
+        // OpenSSL blocks this runtime while it loads the system's roots for each of the other
+        // managers, which can take longer than `PATIENCE` on a busy machine.
+        let builder = patient().connect_timeout(PATIENCE * 12);
+        let error = builder.tls(tls).connect(&url).await.err();
         let error = error.unwrap_or_else(|| panic!("{what} was accepted"));
         assert_eq!(error.kind(), LockErrorKind::Connect, "{what}");
         error.to_string().replace(&server.port.to_string(), "PORT")
     };
     // Run the four cases concurrently, because with a Sentinel URL each failing `connect` retries
-    // for most of the connect timeout.
+    // for most of the response timeout.
     let mut messages = join_all([
         message("no client certificate", no_client_certificate, &good),
         message("an unknown authority", unknown, &good),
