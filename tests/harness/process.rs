@@ -85,6 +85,15 @@ pub fn pause_self() {
     thread::sleep(Duration::from_secs(1));
 }
 
+/// Returns `true` if the process exists and is not a zombie.
+#[cfg(target_os = "linux")]
+#[must_use]
+pub fn is_running(pid: &str) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ")
+        .is_some_and(|(_, fields)| !fields.starts_with(['Z', 'X']))
+}
+
 /// A child process; dropping it kills and reaps it.
 pub struct Process {
     child: Mutex<Child>,

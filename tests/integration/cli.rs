@@ -643,19 +643,13 @@ mod run_subcommand {
         assert_eq!(status_of(script, false).await, Some(0));
     }
 
-    #[cfg(target_os = "linux")]
-    fn is_running(pid: &str) -> bool {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        stat.rsplit_once(") ")
-            .is_some_and(|(_, fields)| !fields.starts_with(['Z', 'X']))
-    }
-
     /// If the job outlived a killed `redis-lock run`, it would run concurrently with the next
     /// holder once the lock expires.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn killing_the_redis_lock_process_kills_the_job_and_its_descendants() {
         use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+        use tests::process::is_running;
 
         // The job starts four processes: an ordinary child, a child in its own process group, a
         // child with a cleared environment, and a daemon.

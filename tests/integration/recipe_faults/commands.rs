@@ -1,6 +1,7 @@
 //! Runs the command lines of `cli.md` and of the command's help in a shell.
 
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -43,6 +44,16 @@ fn documented(text: &str) -> &'static str {
     line
 }
 
+/// Returns the duration that follows `flag` in a command line.
+fn duration_of(flag: &str, line: &str) -> Option<Duration> {
+    let value = line.split(' ').skip_while(|word| *word != flag).nth(1)?;
+    Some(humantime::parse_duration(value).unwrap())
+}
+
+fn signal(pid: &str, signal: Signal) {
+    kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), signal).unwrap();
+}
+
 /// A Redis server, and a folder with the ledger and the programs.
 struct Hosts {
     server: RedisServer,
@@ -63,7 +74,7 @@ impl Hosts {
         }
     }
 
-    /// Starts a command line whose job `succeeds`, `fails` or `hangs`.
+    /// Starts a command line whose job `succeeds`, `fails`, `hangs` or `hangs-in-a-child`.
     fn start(&self, line: &str, job: &str) -> Process {
         let folder = self.folder.path();
         let path = format!("{}:{}", folder.display(), env::var("PATH").unwrap());
@@ -82,6 +93,22 @@ impl Hosts {
         Process::spawn(&mut shell).unwrap()
     }
 
+    /// Returns the line that a program has written to the file `name`.
+    fn read(&self, name: &str) -> String {
+        let line = fs::read_to_string(self.folder.path().join(name)).unwrap();
+        line.trim().to_owned()
+    }
+
+    async fn wait_for(&self, entry: &str) {
+        eventually(entry, PATIENCE * 3, async || self.ledger.has(entry)).await;
+    }
+
+    /// Returns the time until the only lock expires.
+    async fn remaining(&self) -> Duration {
+        let key = &self.server.keys("lock:*").await[0];
+        Duration::from_millis(self.server.pttl(key).await.try_into().unwrap())
+    }
+
     async fn delete_locks(&self) {
         for key in self.server.keys("lock:*").await {
             self.server.del(&key).await;
@@ -97,21 +124,16 @@ impl Hosts {
             Error => self.start(line, "fails"),
             // The timeout and the retention elapse within a second.
             Hang => self.start(
-                &line.replace(" 1h ", " 1s ").replace(" 5m ", " 1s "),
+                &line.replace(" 1h ", " 1s ").replace("least 5m", "least 1s"),
                 "hangs",
             ),
             _ => self.start(line, "hangs"),
         };
         if matches!(event, Kill | Terminate | LeaseLost) {
-            eventually("the job starts", PATIENCE * 3, async || {
-                self.ledger.has("started")
-            })
-            .await;
-            let pid = fs::read_to_string(self.folder.path().join("pid")).unwrap();
-            let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+            self.wait_for("started").await;
             match event {
-                Kill => kill_process(pid, Signal::KILL).unwrap(),
-                Terminate => kill_process(pid, Signal::TERM).unwrap(),
+                Kill => signal(&self.read("pid"), Signal::KILL),
+                Terminate => signal(&self.read("pid"), Signal::TERM),
                 _ => self.delete_locks().await,
             }
         }
@@ -134,6 +156,9 @@ async fn false_successes(first: &str, second: &str, events: &[Event]) -> Vec<Eve
                 hosts.server.keys("lock:*").await.is_empty()
             })
             .await;
+        }
+        if let (Kill, Some(wait)) = (event, duration_of("--wait", second)) {
+            assert!(hosts.remaining().await < wait, "{second}");
         }
         let run = hosts.start(second, "succeeds");
         if event == Kill {
@@ -162,6 +187,15 @@ const MIGRATION_EVENTS: [Event; 5] = [Error, Kill, Terminate, Outage, LeaseLost]
 async fn service_starts_only_after_a_successful_migration() {
     let line = documented("./start.sh");
     assert_eq!(false_successes(line, line, &MIGRATION_EVENTS).await, []);
+}
+
+/// A shell that stays the service's parent does not forward SIGTERM.
+#[tokio::test]
+async fn service_replaces_the_shell_that_receives_its_signals() {
+    let hosts = Hosts::new().await;
+    let shell = hosts.start(documented("./start.sh"), "succeeds");
+    assert!(shell.wait(PATIENCE * 3).await.success());
+    assert_eq!(hosts.read("service"), shell.id().to_string());
 }
 
 /// Negative control.
@@ -205,4 +239,33 @@ async fn cron_job_runs_at_most_once_and_recovers_from_a_hang() {
         );
     }
     assert_eq!(hosts.ledger.count("started"), 1);
+}
+
+#[tokio::test]
+async fn killed_cron_job_keeps_its_lock_for_the_retention() {
+    let (hosts, line) = (Hosts::new().await, documented("--busy-status"));
+    let began = Instant::now();
+    hosts.disturb(line, Kill).await;
+    let held = hosts.remaining().await + began.elapsed();
+    assert!(held >= duration_of("--hold-at-least", line).unwrap());
+}
+
+/// The lock is released when `timeout` exits, so a child that survived would overlap the next run.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn timeout_ends_the_children_of_a_hung_job() {
+    for line in ["--busy-status", "report --wait"].map(documented) {
+        let hosts = Hosts::new().await;
+        let run = hosts.start(line, "hangs-in-a-child");
+        hosts.wait_for("child").await;
+        let pids = hosts.read("pids");
+        let (timeout, child) = pids.split_once(' ').unwrap();
+        // This is the signal of its own timer.
+        signal(timeout, Signal::ALARM);
+        assert!(!run.wait(PATIENCE * 3).await.success());
+        eventually("the child exits", PATIENCE, async || {
+            !tests::process::is_running(child)
+        })
+        .await;
+    }
 }

@@ -10,8 +10,10 @@ sqlx | report.sh)
     case $JOB in
     fails) exit 1 ;;
     hangs) exec sleep 120 ;;
+    # The child ignores SIGTERM. It records the script's parent and itself.
+    hangs-in-a-child) sh -c 'trap "" TERM; echo "$1 $$" >pids; echo child >>ledger; exec sleep 120' child "$PPID" ;;
     esac
     echo finished >>ledger
     ;;
-start.sh) ;;
+start.sh) echo $$ >service ;;
 esac

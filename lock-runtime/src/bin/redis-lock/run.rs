@@ -64,15 +64,15 @@ Signals:
 
 Examples:
   # Start a service after its migration. Every host runs this line.
-  redis-lock run migration --wait 5m --kill-if-lost -- sqlx migrate run && ./start.sh
+  redis-lock run migration --wait 5m --kill-if-lost -- sqlx migrate run && exec ./start.sh
 
-  # A cron job on several hosts. It runs at most once: the other hosts, and a
-  # retry within 5 minutes, exit with 0 even if the job has failed.
-  redis-lock run report --hold-at-least 5m --busy-status 0 -- timeout -k 10s 1h ./report.sh
+  # A cron job on several hosts. It starts at most once in 5 minutes. In that
+  # time, the other hosts and a retry exit with 0, even if the job has failed.
+  redis-lock run report --ttl 5m --hold-at-least 5m --busy-status 0 -- timeout -s KILL 1h ./report.sh
 
-  # Under a scheduler that retries. It exits with 0 only if the job succeeded,
+  # Under a scheduler that retries. It exits with 0 only if the job did,
   # and runs the job each time that it is started.
-  redis-lock run report --wait 1m --kill-if-lost -- timeout -k 10s 1h ./report.sh";
+  redis-lock run report --wait 1m --kill-if-lost -- timeout -s KILL 1h ./report.sh";
 
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
