@@ -11,6 +11,7 @@ mod jobs;
 mod ledger;
 mod requests;
 
+const ERRORS: &str = include_str!("../../lock-runtime/docs/errors.md");
 const ORDERS: &str = include_str!("../../lock-runtime/docs/orders.md");
 const RECIPES: &str = include_str!("../../lock-runtime/docs/recipes.md");
 

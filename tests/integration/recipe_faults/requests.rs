@@ -5,7 +5,7 @@ use super::harness::Event::{
 };
 use super::harness::Verdict::{Lost, Repeated, Reported};
 use super::harness::{Event, Reply, Verdict, Work, exceptions, ledger, work};
-use super::{ORDERS, assert_documented};
+use super::{ERRORS, ORDERS, assert_documented};
 
 /// The harness's gateway ignores idempotency keys, so it charges twice where the manual says that
 /// the key is needed.
@@ -89,6 +89,10 @@ mod handler {
 }
 
 mod duplicates {
+    use std::time::Duration;
+
+    use lock_runtime::LockManager;
+
     use super::*;
 
     include!("../recipes/duplicates.rs");
@@ -114,6 +118,31 @@ mod duplicates {
             ORDERS,
             "A retry charges again if the first call was killed, hung or lost its lease",
         );
+    }
+
+    #[tokio::test]
+    async fn held_misses_a_guard_and_another_task_as_documented() {
+        let (locks, ttl) = (LockManager::in_memory(), Duration::from_secs(30));
+        locks.faults().unwrap().give_to("inner", "another", ttl);
+        let inner = || {
+            let locks = locks.clone();
+            async move { locks.lock("inner", ttl).await.unwrap_err().held() }
+        };
+        let body = async {
+            let spawned = tokio::spawn(inner()).await.unwrap();
+            Ok::<_, LockError>((inner().await, spawned))
+        };
+        let (nested, spawned) = locks.lock("outer", ttl).run(body).await.unwrap();
+        assert!(nested.is_some());
+        assert_eq!(spawned, None);
+
+        let _guard = locks.lock("outer", ttl).await.unwrap();
+        assert_eq!(inner().await, None);
+        assert_documented(
+            ERRORS,
+            "`held()` is `None` if the caller holds only a guard",
+        );
+        assert_documented(ORDERS, "`held()` does not detect a lock in a spawned task");
     }
 
     mod control {

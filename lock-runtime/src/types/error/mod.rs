@@ -18,8 +18,8 @@ pub(crate) use store::{needs_runtime, not_connected};
 
 /// The error returned when a lock cannot be acquired or is lost.
 ///
-/// A body does not start if its lock cannot be acquired. If locked work had already started when
-/// the error occurred, [`held`](Self::held) returns how long it had been running.
+/// A body does not start if its lock cannot be acquired. If the error occurs inside a locked body,
+/// [`held`](Self::held) returns how long that body had been running.
 ///
 /// An error about a particular lock names its key (including the manager's prefix), its key
 /// template and the function that requested it. They appear in the message and are returned by
@@ -36,7 +36,7 @@ pub(crate) use store::{needs_runtime, not_connected};
 /// `?` converts it into any type that implements `From<LockError>`, including `Box<dyn Error>`:
 ///
 /// ```
-/// use lock_runtime::{LockError, LockErrorKind, LockManager};
+/// use lock_runtime::{LockError, LockErrorKind, redis_lock};
 /// use std::time::Duration;
 ///
 /// #[derive(Debug)]
@@ -58,9 +58,8 @@ pub(crate) use store::{needs_runtime, not_connected};
 ///     }
 /// }
 ///
-/// async fn update_order(locks: &LockManager) -> Result<(), AppError> {
-///     let guard = locks.lock("order:123", Duration::from_secs(30)).acquire().await?;
-///     guard.release().await;
+/// #[redis_lock(key = "order:<order_id>", ttl = "30s")]
+/// async fn update_order(order_id: u64) -> Result<(), AppError> {
 ///     Ok(())
 /// }
 /// # fn main() {}
@@ -347,15 +346,19 @@ impl LockError {
         self.0.waited
     }
 
-    /// Returns how long a lock had been held when the error occurred, or `None` if no locked work
-    /// had started.
+    /// Returns how long a lock had been held, if the error occurred during locked work.
     ///
     /// It is set for [`Lost`](LockErrorKind::Lost) errors, and for an
     /// [`Unavailable`](LockErrorKind::Unavailable) error from
     /// [`Lease::extend`](crate::Lease::extend). It is also set when a nested call fails with
     /// `Busy`, `Unavailable`, `InvalidKey` or `InvalidOption`, and is then measured from the
     /// acquisition of the outermost lock. Under `layer().finish_on_cancel()`, it is also set when a
-    /// request fails to acquire a further lock, and is measured from the request's first lock.
+    /// request fails to acquire a further lock, unless that lock [`is_done`](Self::is_done), and is
+    /// measured from the request's first lock.
+    ///
+    /// A call is nested if an annotated function or [`run`](crate::LockRequest::run) makes it in the
+    /// same task. A guard alone does not make a call nested, and a spawned task belongs to neither
+    /// the body nor the request.
     #[must_use]
     pub fn held(&self) -> Option<Duration> {
         self.0.held
