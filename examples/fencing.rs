@@ -38,6 +38,8 @@ async fn sell(database: &Connection, sku: &str, quantity: i64) -> Result<(), App
         .optional()?;
     let available: i64 = available.ok_or(AppError::StaleToken)?;
 
+    // Fencing protects the row, not the payment, which a retry repeats. Give a real gateway an
+    // idempotency key, as the `checkout` example does.
     call_payment_gateway().await?;
 
     // Checking `lock.is_lost()` is not enough, because the process can stall right after the check.

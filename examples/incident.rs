@@ -35,7 +35,7 @@ const TTL: Duration = seconds(30);
 const WAIT: Duration = seconds(60);
 
 /// The bug: a hand-written lock that is released with a plain `DEL`.
-async fn pay_order_with_del(
+async fn sync_order_with_del(
     redis: &Store,
     order_id: u64,
     request: &Request<'_>,
@@ -57,7 +57,7 @@ async fn pay_order_with_del(
 
 /// The fix: the attribute deletes the key only if it still holds this call's token.
 #[redis_lock(key = "order:<order_id>", ttl = TTL, wait = WAIT, tag = request.name(), lease = lock)]
-async fn pay_order(order_id: u64, request: &Request<'_>) -> Result<(), LockError> {
+async fn sync_order(order_id: u64, request: &Request<'_>) -> Result<(), LockError> {
     request.record_acquired(lock.token());
     tokio::select! {
         () = request.work() => {}

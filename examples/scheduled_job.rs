@@ -41,10 +41,11 @@ async fn build_report() {
 }
 
 /// Returns whether this host ran the job. A busy lock is expected: another host has started it.
+/// With `held()`, the error comes from a lock inside the job instead.
 fn ran_here(result: Result<(), LockError>) -> Result<bool, LockError> {
     match result {
         Ok(()) => Ok(true),
-        Err(error) if error.is_busy() => Ok(false),
+        Err(error) if error.is_busy() && error.held().is_none() => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -33,9 +33,20 @@ mod wait_forever {
     struct Database(tokio::sync::Mutex<u32>);
 
     impl Database {
-        async fn apply_migrations(&self) {
-            *self.0.lock().await += 1;
+        /// Fails once the counter is full.
+        async fn apply_migrations(&self) -> anyhow::Result<()> {
+            let mut runs = self.0.lock().await;
+            anyhow::ensure!(*runs < u32::MAX, "the migration failed");
+            *runs += 1;
+            Ok(())
         }
+    }
+
+    #[tokio::test]
+    async fn failed_migration_is_reported() {
+        let database = Database(u32::MAX.into());
+        let result = LockManager::in_memory().scope(migrate(&database)).await;
+        assert_eq!(result.unwrap_err().to_string(), "the migration failed");
     }
 
     #[tokio::test(start_paused = true)]

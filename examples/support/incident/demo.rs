@@ -13,7 +13,7 @@ use crate::events::{Collector, Event};
 use crate::replay::{PREFIX, Replay, seconds};
 use crate::store::Store;
 use crate::timeline::{State, Timeline};
-use crate::{pay_order, pay_order_with_del, svg};
+use crate::{svg, sync_order, sync_order_with_del};
 
 const HELP: &str = "\
 Replays an incident in which a slow request deletes another request's lock.
@@ -45,8 +45,8 @@ pub(crate) async fn run() -> Result {
     let mut retries = 0..9;
     let (naive, locked, events) = loop {
         let naive =
-            Replay::run(async |request| pay_order_with_del(&store, 123, request).await).await?;
-        let locked = Replay::run(async |request| Ok(pay_order(123, request).await?)).await?;
+            Replay::run(async |request| sync_order_with_del(&store, 123, request).await).await?;
+        let locked = Replay::run(async |request| Ok(sync_order(123, request).await?)).await?;
         let events: Vec<_> = receiver.try_iter().collect();
         locked.record_releases(&events);
         if (naive.is_on_schedule() && locked.is_on_schedule()) || retries.next().is_none() {

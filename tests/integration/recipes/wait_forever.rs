@@ -1,8 +1,7 @@
-use lock_runtime::{LockError, redis_lock};
+use lock_runtime::redis_lock;
 use std::time::Duration;
 
 #[redis_lock(key = "migrations", ttl = "30s", renew, wait = Duration::MAX, on_lost = cancel)]
-async fn migrate(database: &Database) -> Result<(), LockError> {
-    database.apply_migrations().await; // skips those that are already applied
-    Ok(())
+async fn migrate(database: &Database) -> anyhow::Result<()> {
+    database.apply_migrations().await // skips those that are already applied
 }
