@@ -25,6 +25,7 @@ const FOLDER: &str = "RECIPE_FOLDER";
 const URL: &str = "RECIPE_URL";
 
 const STEP: Duration = Duration::from_millis(10);
+const OUTAGE: Duration = Duration::from_secs(5);
 /// Longer than every ttl, timeout and `max_hold` in the recipes.
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -43,6 +44,8 @@ pub(super) enum Event {
     NestedDone,
     /// Redis is down for the first 5 s.
     Outage,
+    /// Redis goes down for 5 s once the work has started, so the release fails.
+    OutageMidway,
     LeaseLost,
     /// SIGKILL. SIGTERM has the same effect on a recipe that does not handle it.
     Kill,
@@ -157,6 +160,7 @@ pub(super) fn exceptions(
         Event::NestedBusy,
         Event::NestedDone,
         Event::Outage,
+        Event::OutageMidway,
         Event::LeaseLost,
         Event::Kill,
     ];
@@ -209,7 +213,7 @@ async fn simulate(event: Event, attempt: &impl AsyncFn(&LockManager) -> Reply) {
     match event {
         Event::NestedBusy => faults.give_to("nested", "another", HOUR),
         Event::NestedDone => locks.scope(nested()).await.unwrap(),
-        Event::Outage => faults.go_down_for(Duration::from_secs(5)),
+        Event::Outage => faults.go_down_for(OUTAGE),
         _ => {}
     }
     let midway = async || {
@@ -231,6 +235,10 @@ async fn simulate(event: Event, attempt: &impl AsyncFn(&LockManager) -> Reply) {
             _ => {
                 let second = async {
                     midway().await;
+                    if event == Event::OutageMidway {
+                        faults.go_down_for(OUTAGE);
+                        sleep(OUTAGE).await;
+                    }
                     if event == Event::LeaseLost {
                         let held = locks.list("*").await.unwrap().locks;
                         assert!(faults.take_away(&held[0].key));
@@ -244,7 +252,11 @@ async fn simulate(event: Event, attempt: &impl AsyncFn(&LockManager) -> Reply) {
         }
     };
     // A caller that is still waiting after an hour has been told nothing.
-    timeout(HOUR, callers).await.ok();
+    let have_returned = timeout(HOUR, callers).await.is_ok();
+    if event == Event::Duplicate {
+        assert!(have_returned, "a duplicate never got its reply");
+        assert!(!ledger().has("failed"), "a duplicate caused an error");
+    }
     // Work that has outlived its caller finishes meanwhile.
     sleep(HOUR).await;
 }
