@@ -89,9 +89,15 @@ pub fn pause_self() {
 #[cfg(target_os = "linux")]
 #[must_use]
 pub fn is_running(pid: &str) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, fields)| !fields.starts_with(['Z', 'X']))
+    !matches!(state_of(pid), None | Some('Z' | 'X'))
+}
+
+/// Returns the state of a process as `ps` shows it, or `None` if it does not exist.
+#[cfg(target_os = "linux")]
+#[must_use]
+pub fn state_of(pid: &str) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next()
 }
 
 /// A child process; dropping it kills and reaps it.

@@ -622,13 +622,16 @@ mod run_subcommand {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn sigint_is_forwarded_only_without_a_terminal() {
-        let script = |then| {
+        let script = |on_sigint, then| {
             format!(
-                "trap 'exit 8' INT; trap 'exit 9' TERM; kill -INT $PPID; {then} while kill -0 $PPID; do sleep 0.05; done"
+                "trap '{on_sigint}' INT; trap 'exit 9' TERM; kill -INT $PPID; {then} while kill -0 $PPID; do sleep 0.05; done"
             )
         };
-        assert_eq!(status_of(&script(""), false).await, Some(8));
-        assert_eq!(status_of(&script("kill -TERM $PPID;"), true).await, Some(9));
+        assert_eq!(status_of(&script("exit 8", ""), false).await, Some(8));
+        // A forwarded SIGINT gives 137. The two signals can be handled in either order, and
+        // `redis-lock` exits with 130 if SIGINT is the later one.
+        let status = status_of(&script("kill -KILL $PPID", "kill -TERM $PPID;"), true).await;
+        assert!(matches!(status, Some(9 | 130)), "{status:?}");
     }
 
     /// After forwarding SIGUSR1, `redis-lock run` must not become the parent of the job's orphaned

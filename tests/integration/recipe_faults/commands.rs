@@ -254,18 +254,21 @@ async fn killed_cron_job_keeps_its_lock_for_the_retention() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn timeout_ends_the_children_of_a_hung_job() {
+    use tests::process::{is_running, state_of};
+
     for line in ["--busy-status", "report --wait"].map(documented) {
         let hosts = Hosts::new().await;
         let run = hosts.start(line, "hangs-in-a-child");
         hosts.wait_for("child").await;
         let pids = hosts.read("pids");
         let (timeout, child) = pids.split_once(' ').unwrap();
-        // This is the signal of its own timer.
-        signal(timeout, Signal::ALARM);
-        assert!(!run.wait(PATIENCE * 3).await.success());
-        eventually("the child exits", PATIENCE, async || {
-            !tests::process::is_running(child)
+        // SIGALRM stands for the timer, which `timeout` starts just before it sleeps.
+        eventually("timeout sleeps", PATIENCE, async || {
+            state_of(timeout) == Some('S')
         })
         .await;
+        signal(timeout, Signal::ALARM);
+        assert!(!run.wait(PATIENCE * 3).await.success());
+        eventually("the child exits", PATIENCE, async || !is_running(child)).await;
     }
 }
