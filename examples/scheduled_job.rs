@@ -41,7 +41,7 @@ async fn build_report() {
 }
 
 /// Returns whether this host ran the job. A busy lock is expected: another host has started it.
-/// With `held()`, the error comes from a lock inside the job instead.
+/// If `held()` is `Some`, the error comes from a lock inside the job instead.
 fn ran_here(result: Result<(), LockError>) -> Result<bool, LockError> {
     match result {
         Ok(()) => Ok(true),
