@@ -10,46 +10,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Either, join, select};
+use futures_util::future::{Either, join, select};
 use redis::Value;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::health::{Health, Priority};
+use super::pipeline::{PendingReply, ReplyReceiver};
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::error::{self, ErrorClass, Failure};
 use crate::backend::redis::client::request_log::RequestLog;
-
-pub(crate) type ReplyReceiver = oneshot::Receiver<Result<Value, Failure>>;
 
 /// When a request times out, and its priority.
 #[derive(Clone, Copy)]
 pub(crate) struct Due {
     pub(crate) at: Instant,
     pub(crate) priority: Priority,
-}
-
-/// The reply to a command.
-pub(crate) enum PendingReply {
-    /// An external connection reads the reply only while this future is polled.
-    Direct(BoxFuture<'static, Result<Value, Failure>>),
-    /// Another task reads the reply.
-    Forwarded(ReplyReceiver),
-}
-
-impl Future for PendingReply {
-    type Output = Result<Value, Failure>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let stopped = |_| Err(Failure::Closed(error::disconnected()));
-        match &mut *self {
-            Self::Direct(reply) => reply.poll_unpin(cx),
-            Self::Forwarded(receiver) => receiver
-                .poll_unpin(cx)
-                .map(|reply| reply.unwrap_or_else(stopped)),
-        }
-    }
 }
 
 /// A request whose caller has stopped waiting.

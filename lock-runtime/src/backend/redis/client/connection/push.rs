@@ -8,6 +8,16 @@ use redis::{PushKind, Value};
 
 use super::hello::text;
 
+/// Receives what a server sends without a command. A connection that subscribes or tracks keys must
+/// have one.
+pub(crate) trait Listener: Send + Unpin {
+    /// Observes each value. One that is not a [`Value::Push`] is a reply.
+    fn on_value(&mut self, value: &Value);
+
+    /// The socket has failed, or the server has closed it.
+    fn on_disconnect(&mut self) {}
+}
+
 /// Converts a push that was sent as an array. Returns any other value unchanged.
 pub(super) fn from_array(value: Value) -> Value {
     let Value::Array(mut data) = value else {

@@ -23,8 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::handshake::node_id;
-use super::login::{self, Greeting};
+use super::login::{self, Greeting, node_id};
 use super::pipeline::{Pipeliner, Setup};
 use super::tracking::{Pushes, Tracking};
 use crate::backend::redis::client::config::ConnectConfig;

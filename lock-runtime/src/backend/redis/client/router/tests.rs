@@ -4,7 +4,7 @@ use redis::ConnectionAddr;
 
 use super::*;
 use crate::backend::redis::client::config::ConnectSettings;
-use crate::backend::redis::client::connection::handshake::Expected;
+use crate::backend::redis::client::connection::server::Expected;
 use crate::backend::redis::client::router::node::Endpoint;
 use crate::backend::redis::client::script::{By, NO_OP};
 use crate::backend::redis::tests::{
