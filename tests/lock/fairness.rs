@@ -20,6 +20,8 @@ use tests::managers::{patient, patient_behind_a_proxy, patient_connection};
 use tests::process::Process;
 use tests::server::RedisServer;
 
+pub(crate) mod bursts;
+
 const RUN: &str = "LOCK_RUNTIME_TEST_FAIRNESS";
 /// The time limit for a child process to exit. It is far longer than any test needs.
 const LONGEST: Duration = Duration::from_secs(300);

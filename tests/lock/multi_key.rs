@@ -15,6 +15,8 @@ use crate::support::{
     without_long_timers,
 };
 
+mod next_caller;
+
 struct Line {
     sku: &'static str,
 }

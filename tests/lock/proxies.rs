@@ -12,6 +12,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, TempDir, eventually, free_port, temp_dir};
 
 use crate::conformance::{Managers, assert_conformance};
+use crate::fairness::bursts::assert_every_process_gets_a_share;
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -97,6 +98,13 @@ async fn every_kind_of_lock_works_through_twemproxy() {
         _servers: Box::new(()),
     })
     .await;
+}
+
+#[tokio::test]
+async fn every_process_gets_a_share_through_twemproxy() {
+    let server = RedisServer::start().await;
+    let twemproxy = Twemproxy::start(&server, None).await;
+    assert_every_process_gets_a_share(&format!("redis://127.0.0.1:{}", twemproxy.port)).await;
 }
 
 #[tokio::test]

@@ -1,0 +1,138 @@
+//! Fairness without the wait queue, where a process yields to the others after each burst.
+//!
+//! Each manager stands for a process. They share one thread, so a busy machine slows all alike.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lock_runtime::{LockManager, LockRequest};
+use tests::managers::patient;
+use tests::proxy::{Flow, Proxy};
+use tests::quorum::QuorumSet;
+use tests::server::RedisServer;
+use tests::{PATIENCE, eventually};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::{LONGEST, letter, shares};
+
+/// The letter of the process that ran each body.
+type Log = Arc<Mutex<Vec<u8>>>;
+type Order = fn(&LockManager, String) -> LockRequest;
+
+fn single(locks: &LockManager, _order: String) -> LockRequest {
+    locks.lock("stock:1", LONGEST).wait(LONGEST)
+}
+
+/// The key that all processes need is not the first one.
+fn cart(locks: &LockManager, order: String) -> LockRequest {
+    locks
+        .lock_all([order, "stock:1".to_owned()], LONGEST)
+        .wait(LONGEST)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Release {
+    Awaited,
+    Background,
+}
+
+/// Keeps three orders of one process in flight, until the result is dropped.
+fn keep_ordering(
+    locks: &LockManager,
+    process: usize,
+    order: Order,
+    body: Duration,
+    release: Release,
+    log: &Log,
+) -> JoinSet<()> {
+    let task = |task| {
+        let (locks, log) = (locks.clone(), Arc::clone(log));
+        async move {
+            for id in 0..u32::MAX {
+                let guard = order(&locks, format!("order:{process}:{task}:{id}"))
+                    .await
+                    .unwrap();
+                log.lock().unwrap().push(letter(process));
+                sleep(body).await;
+                if matches!(release, Release::Awaited) {
+                    guard.release().await;
+                }
+            }
+        }
+    };
+    (0..3).map(task).collect()
+}
+
+async fn wait_for_bodies(log: &Log, count: usize) {
+    eventually("the bodies have run", PATIENCE * 12, async || {
+        log.lock().unwrap().len() >= count
+    })
+    .await;
+}
+
+/// Asserts that each of three busy processes gets at least a quarter of an equal share, with
+/// single keys and with carts. Their order is random, so the shares are not equal.
+pub(crate) async fn assert_every_process_gets_a_share(url: &str) {
+    const BODIES: usize = 600;
+    const BODY: Duration = Duration::from_millis(5);
+    for (prefix, order) in [("single:", single as Order), ("cart:", cart)] {
+        let log = Log::default();
+        let mut processes = Vec::new();
+        for process in 0..3 {
+            let locks = patient().prefix(prefix).connect(url).await.unwrap();
+            processes.push(keep_ordering(
+                &locks,
+                process,
+                order,
+                BODY,
+                Release::Awaited,
+                &log,
+            ));
+        }
+        log.lock().unwrap().clear();
+        wait_for_bodies(&log, BODIES).await;
+        let shares = shares(&log.lock().unwrap(), 3);
+        println!("{prefix} {shares:?}");
+        assert!(shares.values().all(|share| *share >= BODIES / 12));
+    }
+}
+
+#[tokio::test]
+async fn every_process_gets_a_share_on_one_server() {
+    let server = RedisServer::start().await;
+    assert_every_process_gets_a_share(&server.url()).await;
+}
+
+#[tokio::test]
+async fn every_process_gets_a_share_on_a_quorum() {
+    let quorum = QuorumSet::start(3).await;
+    assert_every_process_gets_a_share(&quorum.url()).await;
+}
+
+/// A busy process must leave the key free for long enough that a notification and a request can
+/// cross the network, even if it does not wait for the reply to its release.
+#[tokio::test]
+async fn busy_process_yields_to_a_quiet_one_on_a_slow_network() {
+    // Several round trips, so that the quiet process sleeps until the next release.
+    const BODY: Duration = Duration::from_millis(300);
+    for release in [Release::Awaited, Release::Background] {
+        let server = RedisServer::start().await;
+        server.load_scripts().await;
+        let connect = async |round_trip| {
+            let link = Proxy::start(server.port());
+            let locks = patient().connect(&link.url()).await.unwrap();
+            link.replies(Flow::Delay(Duration::from_millis(round_trip)));
+            (link, locks)
+        };
+        let (_link, busy) = connect(60).await;
+        let (_link, quiet) = connect(90).await;
+        let log = Log::default();
+        let _orders = keep_ordering(&busy, 0, cart, BODY, release, &log);
+        wait_for_bodies(&log, 1).await;
+        tokio::select! {
+            guard = cart(&quiet, "order:quiet".to_owned()).acquire() => drop(guard.unwrap()),
+            () = wait_for_bodies(&log, 30) => panic!("{release:?}: the quiet process starves"),
+        }
+    }
+}
