@@ -13,6 +13,8 @@ pub(super) const WAIT: Duration = Duration::from_secs(2);
 const TTL: Duration = Duration::from_secs(30);
 /// The range of the plain lock's random pause between attempts, in milliseconds.
 pub(super) const PAUSE_MS: (u64, u64) = (10, 50);
+/// Keys from this number upwards are orders. The others are products.
+pub(super) const FIRST_ORDER: u64 = 1 << 32;
 
 const ACQUIRE_ALL: &str = "if redis.call('EXISTS', unpack(KEYS)) > 0 then return 0 end \
     for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1], 'PX', ARGV[2]) end return 1";
@@ -59,6 +61,7 @@ impl Lock {
     /// Waits for the keys, and holds them for `body`. Returns when the body started and ended, or
     /// `None` if the wait has elapsed.
     pub(super) async fn hold(&mut self, keys: &[u64], body: Duration) -> Option<[Instant; 2]> {
+        let names = keys.iter().copied().map(name);
         let run = async || {
             let started = Instant::now();
             sleep(body).await;
@@ -66,7 +69,7 @@ impl Lock {
         };
         match self {
             Self::Library(locks) => {
-                let request = locks.lock_all(keys.iter().map(|key| format!("stock:{key}")), TTL);
+                let request = locks.lock_all(names, TTL);
                 let guard = request.wait(WAIT).acquire().await;
                 let guard = guard
                     .inspect_err(|error| assert!(error.is_busy(), "{error}"))
@@ -76,7 +79,7 @@ impl Lock {
                 Some(times)
             }
             Self::Plain(connection) => {
-                let keys: Vec<_> = keys.iter().map(|key| format!("lock:stock:{key}")).collect();
+                let keys: Vec<_> = names.map(|name| format!("lock:{name}")).collect();
                 let token = acquire_plain(connection, &keys).await?;
                 let times = run().await;
                 let mut release = redis::cmd("EVAL");
@@ -86,6 +89,11 @@ impl Lock {
             }
         }
     }
+}
+
+fn name(key: u64) -> String {
+    let kind = if key < FIRST_ORDER { "stock" } else { "order" };
+    format!("{kind}:{key}")
 }
 
 /// Returns the token, or `None` if the wait has elapsed.

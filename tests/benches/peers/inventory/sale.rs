@@ -6,7 +6,8 @@ use std::time::Duration;
 use tests::measure::{Sample, Table};
 use tests::random::Random;
 
-use super::locks::{Kind, PAUSE_MS, WAIT};
+use super::locks::{FIRST_ORDER, Kind, PAUSE_MS, WAIT};
+use super::workloads::Arrivals::{PerSecond, Skewed};
 use super::workloads::{Arrivals, Call, Workload, some_of};
 use super::{FLAVOUR, commands_executed, link};
 use crate::Bench;
@@ -22,41 +23,101 @@ const ON_SALE: u64 = 50;
 #[derive(Clone, Copy)]
 pub(super) struct Sale {
     pub(super) workload: Workload,
-    /// The first process always uses the plain lock, and only its orders are reported.
+    /// The first process always uses the plain lock.
     has_polling_client: bool,
 }
 
 /// An order holds its keys for about 7.2 ms: a body, which tokio's timer extends by 1 ms, and one
 /// round trip. So 108 orders per second need the product 70% of the time, and 154 all the time.
-pub(super) const SALES: [Sale; 3] = [
-    Sale::new("sale-busy", "70% load", 108),
-    Sale::new("sale-saturated", "100% load", 154),
+pub(super) const SALES: [Sale; 6] = [
+    Sale::new("sale-busy", "70% load", PerSecond(108), order),
+    Sale::new("sale-saturated", "100% load", PerSecond(154), order),
+    Sale::new(
+        "sale-own-order",
+        "100% load, a key for each order",
+        PerSecond(154),
+        with_own_key,
+    ),
+    Sale::new(
+        "sale-skewed",
+        "110% load, 90% of the carts in one process",
+        Skewed(170),
+        cart,
+    ),
     Sale {
         has_polling_client: true,
-        ..Sale::new("sale-polling", "70% load, a polling client's orders", 108)
+        ..Sale::new(
+            "sale-polling-busy",
+            "70% load, a polling client",
+            PerSecond(108),
+            order,
+        )
+    },
+    Sale {
+        has_polling_client: true,
+        ..Sale::new(
+            "sale-polling-saturated",
+            "100% load, a polling client",
+            PerSecond(154),
+            order,
+        )
     },
 ];
 
 impl Sale {
-    const fn new(case: &'static str, name: &'static str, orders_per_second: u32) -> Self {
+    const fn new(
+        case: &'static str,
+        name: &'static str,
+        arrivals: Arrivals,
+        keys: fn(&mut Random, usize) -> Vec<u64>,
+    ) -> Self {
         Self {
             workload: Workload {
                 case,
                 name,
                 processes: PROCESSES,
-                arrivals: Arrivals::PerSecond(orders_per_second),
+                arrivals,
                 body_ms: BODY_MS,
-                keys: order,
+                keys,
             },
             has_polling_client: false,
         }
     }
+
+    /// Returns `true` for an order of the polling client or of a quiet process, which the other
+    /// processes could crowd out.
+    fn is_in_minority(self, call: &Call) -> bool {
+        match self.workload.arrivals {
+            Skewed(_) => call.process != 0,
+            _ => self.has_polling_client && call.process == 0,
+        }
+    }
 }
 
-/// Half of the orders are carts of two to four products, and 90% contain the product on sale.
-fn order(random: &mut Random, _: usize) -> Vec<u64> {
-    let is_cart = random.one_in(2);
-    let count = if is_cart { 2 + random.index(3) } else { 1 };
+/// Half of the orders are carts.
+fn order(random: &mut Random, process: usize) -> Vec<u64> {
+    if random.one_in(2) {
+        cart(random, process)
+    } else {
+        products(random, 1)
+    }
+}
+
+/// A cart has two to four products.
+fn cart(random: &mut Random, _: usize) -> Vec<u64> {
+    let count = 2 + random.index(3);
+    products(random, count)
+}
+
+/// Also locks the order itself, as the manual does.
+fn with_own_key(random: &mut Random, process: usize) -> Vec<u64> {
+    let mut keys = order(random, process);
+    keys.push(FIRST_ORDER + random.below(FIRST_ORDER));
+    keys
+}
+
+/// Includes the product on sale in 90% of the orders.
+fn products(random: &mut Random, count: usize) -> Vec<u64> {
     let mut keys = some_of(random, count, ON_SALE);
     if !random.one_in(10) {
         keys[0] = ON_SALE;
@@ -67,11 +128,14 @@ fn order(random: &mut Random, _: usize) -> Vec<u64> {
 /// The results of one lock for all seeds.
 #[derive(Default)]
 struct Totals {
-    /// The waits of the reported orders in ms.
+    /// The waits of all orders in ms.
     waits: Sample,
     mean_wait_by_seed: Sample,
-    /// The reported single orders and carts that failed.
+    /// The single orders and carts that failed.
     refused: [usize; 2],
+    /// The waits and failures of the orders [in the minority](Sale::is_in_minority).
+    minority_waits: Sample,
+    minority_refused: usize,
     acquisitions: usize,
     /// The commands that Redis executed, including those inside scripts.
     commands: u64,
@@ -82,8 +146,11 @@ struct Totals {
 impl Totals {
     fn add(&mut self, sale: Sale, calls: &[Call]) {
         let mut waits = Sample::default();
-        let is_reported = |call: &&Call| !sale.has_polling_client || call.process == 0;
-        for call in calls.iter().filter(is_reported) {
+        for call in calls {
+            if sale.is_in_minority(call) {
+                self.minority_waits.push(call.waited_ms());
+                self.minority_refused += usize::from(call.body.is_none());
+            }
             waits.push(call.waited_ms());
             self.refused[usize::from(call.has_several_keys())] += usize::from(call.body.is_none());
         }
@@ -109,17 +176,30 @@ impl Totals {
         }
     }
 
-    fn cells(&self, plain: &Self) -> [String; 6] {
+    fn cells(&self, plain: &Self) -> [String; 8] {
+        let refused = [self, plain].map(|totals| totals.refused.iter().sum::<usize>());
         let wait = mean(&self.waits);
         [
             self.waits.len().to_string(),
             format!("{} + {}", self.refused[0], self.refused[1]),
+            match refused {
+                [_, 0] => "–".to_owned(),
+                [own, plain] => format!("{:.2}", own as f64 / plain as f64),
+            },
             format!("{wait:.0} ({:.2})", wait / mean(&plain.waits)),
             self.mean_wait_by_seed
                 .over(&plain.mean_wait_by_seed)
                 .spread(2),
             format!("{:.0}", self.waits.quantile(0.99)),
             format!("{:.1}", self.commands as f64 / self.acquisitions as f64),
+            match self.minority_waits.len() {
+                0 => "–".to_owned(),
+                orders => format!(
+                    "{} of {orders}; {:.0}",
+                    self.minority_refused,
+                    mean(&self.minority_waits)
+                ),
+            },
         ]
     }
 
@@ -184,7 +264,7 @@ pub(super) fn compare(bench: &Bench, sales: &[Sale]) {
     println!("## A flash sale with carts\n");
     println!(
         "{PROCESSES} processes with {BODY_MS} ms bodies, `wait = {WAIT:?}` and a round trip of {ROUND_TRIP:?}. Half of the orders \
-         are carts, and 90% contain the product on sale. The plain lock retries after {} to {} ms. A polling client is one \
+         are carts (all at 110% load), and 90% contain the product on sale. The plain lock retries after {} to {} ms. A polling client is one \
          process that uses the plain lock, beside three that use the lock of its row.\n",
         PAUSE_MS.0, PAUSE_MS.1
     );
@@ -193,10 +273,12 @@ pub(super) fn compare(bench: &Bench, sales: &[Sale]) {
         "lock",
         "orders",
         "refused: single + carts",
+        "ratio of refusals",
         "mean wait, ms",
         "ratio by seed",
         "p99 wait, ms",
         "commands per acquisition",
+        "polling or quiet processes: refused; mean wait, ms",
     ]);
     let mut idle = Table::new(["case", "lock"].into_iter().chain(SUCCESSIONS));
     for &sale in sales {

@@ -26,6 +26,8 @@ pub(super) enum Arrivals {
     Loops(usize),
     /// Calls arrive at random times, whether or not earlier ones have ended.
     PerSecond(u32),
+    /// Like `PerSecond`, but the first process gets 90% of the calls.
+    Skewed(u32),
 }
 
 pub(super) const WORKLOADS: [Workload; 8] = [
@@ -158,11 +160,18 @@ impl Workload {
             Arrivals::Loops(each) => {
                 (0..each * locks.len()).for_each(|n| spawn(n % locks.len(), began, began + window));
             }
-            Arrivals::PerSecond(rate) => {
+            Arrivals::PerSecond(rate) | Arrivals::Skewed(rate) => {
                 let mut random = Random::new(seed, 0);
                 for _ in 0..(window * rate).as_secs() {
                     let start = began + window.mul_f64(random.below(1_000_000) as f64 / 1e6);
-                    spawn(random.index(locks.len()), start, start);
+                    let process = match self.arrivals {
+                        Arrivals::Skewed(_) if random.one_in(10) => {
+                            1 + random.index(locks.len() - 1)
+                        }
+                        Arrivals::Skewed(_) => 0,
+                        _ => random.index(locks.len()),
+                    };
+                    spawn(process, start, start);
                 }
             }
         }
