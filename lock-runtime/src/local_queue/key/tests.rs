@@ -450,7 +450,7 @@ mod try_only_callers {
         let late = key.waiter(waiting());
         key.queue.on_held(head, None, true, key.now).notify();
         assert!(key.queue.end_wait(early.id, key.now).is_some());
-        key.queue.on_send(head);
+        key.queue.on_send(head, key.now);
         assert!(key.queue.end_wait(late.id, key.now).is_none());
     }
 
@@ -1392,4 +1392,24 @@ mod in_any_order {
     fn the_search_detects_a_waiter_that_leaves_without_telling_the_queue() {
         assert!(search([waiting(); 3], true).is_some());
     }
+}
+
+/// Guarantee 13: on a slow server, a second caller must not send because the head has yielded.
+#[test]
+fn time_limit_of_the_head_counts_from_its_request() {
+    let mut key = Key::new();
+    let head = key.head(waiting());
+    let next = key.waiter(waiting());
+    key.advance(TIMEOUT);
+    key.queue.on_send(head, key.now);
+    assert_eq!(key.waits(&next), Some(OVERDUE));
+}
+
+#[test]
+fn request_does_not_take_back_a_key_that_the_head_has_offered() {
+    let mut key = Key::new();
+    let head = key.head(waiting());
+    drop(key.queue.step_aside(head, key.now));
+    key.queue.on_send(head, key.now);
+    assert!(matches!(key.arrive(waiting()), Arrived::Admitted(..)));
 }
