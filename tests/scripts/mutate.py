@@ -40,15 +40,16 @@ PAIRS = [
     ("args.inherits", "args.abandoned"),
     ("entry.value", "entry.token"),
 ]
-SWAPS = dict(PAIRS) | {second: first for first, second in PAIRS} | {
-    "key": "KEYS[1]",
-    "i": "1",
-    "index": "1",
-    "kept": "ARGV[1]",
-    "member": "ARGV[1]",
-    "since": "now",
-    "replaceable": "own_values",
-    "entry.length": "RESERVATION",
+SWAPS = {old: [new] for pair in PAIRS for old, new in (pair, pair[::-1])} | {
+    "key": ["KEYS[1]", "KEYS[#KEYS]"],
+    "i": ["1", "#KEYS"],
+    "index": ["1"],
+    "kept": ["ARGV[1]"],
+    "member": ["ARGV[1]"],
+    "since": ["now"],
+    "replaceable": ["own_values"],
+    "entry.length": ["RESERVATION"],
+    "entry.limit": ["args.limit"],
 }
 
 # A call of one of these can be replaced with an argument.
@@ -116,7 +117,7 @@ def node_edits(node: Node, parent: Node) -> Iterator[Edit]:
     if node.type in STATEMENTS and parent.type in ("block", "chunk"):
         yield from replace(node, "")
     if node.type in VARIABLES | {"string", "true", "false"} and text(node) in SWAPS and not is_name(node, parent):
-        yield from replace(node, SWAPS[text(node)])
+        yield from replace(node, *SWAPS[text(node)])
     match node.type:
         case "number" | "string":
             yield from literal_edits(node)

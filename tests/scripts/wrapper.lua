@@ -1,4 +1,4 @@
--- Runs a script while the clock stands still, and records what it sends. The server executes the commands.
+-- Runs a script with a frozen clock, and records what it sends. The server executes the commands.
 -- ARGV: the settings of `Runner::run` as JSON, then the script's arguments.
 -- Returns the commands, the messages, the probed keys, the watched keys and the script's reply.
 local real, case = redis, cjson.decode(ARGV[1])
@@ -76,6 +76,7 @@ local OTHERS = {
 local function record(command)
   local name, key, words = command[1], command[2], {}
   assert(count(READS, name) + count(OTHERS, name) > 0, 'a command needs a new ACL permission')
+  assert(count({'PEXPIRE', 'PEXPIREAT'}, name) == 0 or command.n == 3, 'Redis 6.2 has no options for an expiry')
   for at = 1, command.n do
     assert(type(command[at]) ~= 'number' or command[at] < 1000, 'Redis 7.2.0 may pass a number in exponent notation')
     words[at] = tostring(command[at])
