@@ -249,3 +249,16 @@ async fn usage_errors_never_quote_a_password() {
         assert!(errors.contains(quoted), "{arguments:?}: {errors}");
     }
 }
+
+#[test]
+fn path_of_the_command_is_not_masked_as_a_password() {
+    use std::os::unix::process::CommandExt as _;
+
+    for argument in ["--help", "no-such-command"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_redis-lock-to-test"));
+        command.arg0("/srv/app@2/redis-lock").arg(argument);
+        let output = command.output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.contains("Usage: redis-lock "), "{text}");
+    }
+}

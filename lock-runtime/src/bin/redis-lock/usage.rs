@@ -9,7 +9,9 @@ use clap::{Error, Parser};
 /// connection URL, so it is produced again from masked arguments.
 pub(crate) fn parse<T: Parser>() -> T {
     T::try_parse().unwrap_or_else(|error| {
-        let masked = T::try_parse_from(args_os().map(mask)).err();
+        // The first argument is the command's own path, whose name the usage line shows.
+        let arguments = args_os().take(1).chain(args_os().skip(1).map(mask));
+        let masked = T::try_parse_from(arguments).err();
         // An error that has only a kind quotes nothing.
         masked.unwrap_or_else(|| Error::new(error.kind())).exit()
     })
