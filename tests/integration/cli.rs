@@ -4,6 +4,8 @@
 //! test's comment cites a different guarantee.
 
 mod connecting;
+#[cfg(target_os = "linux")]
+mod killed_job;
 mod scripting;
 
 use std::process::{Command, Output};

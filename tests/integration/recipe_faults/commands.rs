@@ -18,6 +18,7 @@ const PROGRAM: &str = concat!(
     "/integration/recipe_faults/program.sh"
 );
 const PAGE: &str = include_str!("../../../lock-runtime/docs/cli.md");
+const SCHEDULE: &str = "0 3 * * * ";
 
 /// What happens to the first run of a job.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -36,12 +37,17 @@ use Event::{Error, Hang, Kill, LeaseLost, Outage, Terminate};
 /// Returns the only command line of the manual that contains `text`. The help must show it too.
 fn documented(text: &str) -> &'static str {
     let is_wanted = |line: &&str| line.starts_with("redis-lock ") && line.contains(text);
-    let [line] = PAGE.lines().filter(is_wanted).collect::<Vec<_>>()[..] else {
+    let lines = PAGE.lines().map(|line| line.trim_start_matches(SCHEDULE));
+    let [line] = lines.filter(is_wanted).collect::<Vec<_>>()[..] else {
         panic!("cli.md must have one command line with {text:?}");
     };
+    assert_in_help(line);
+    line
+}
+
+fn assert_in_help(line: &str) {
     let help = Command::new(REDIS_LOCK).args(["help", "run"]).output();
     assert_documented(&String::from_utf8(help.unwrap().stdout).unwrap(), line);
-    line
 }
 
 /// Returns the duration that follows `flag` in a command line.
@@ -241,6 +247,35 @@ async fn cron_job_runs_at_most_once_and_recovers_from_a_hang() {
     assert_eq!(hosts.ledger.count("started"), 1);
 }
 
+/// Cron starts a job in the home folder, with a short `PATH` and the variables of its crontab.
+#[tokio::test]
+async fn crontab_sets_the_variables_that_its_job_needs() {
+    let hosts = Hosts::new().await;
+    let home = hosts.folder.path();
+    let crontab = PAGE.split("```").find(|block| block.contains(SCHEDULE));
+    let mut shell = Command::new("/bin/sh");
+    shell.env_clear().env("PATH", "/usr/bin:/bin");
+    for line in crontab.expect("a crontab").lines().skip(1) {
+        assert_in_help(line);
+        let line = line
+            .replace("redis://redis.internal:6379", &hosts.server.url())
+            .replace("/home/app/.cargo/bin", home.to_str().unwrap());
+        match line.split_once('=') {
+            Some((name, value)) => shell.env(name, value),
+            None => shell.args(["-c", line.trim_start_matches(SCHEDULE)]),
+        };
+    }
+    // Checked first, so that the job can never reach another server.
+    let url = hosts.server.url();
+    let is_set = shell
+        .get_envs()
+        .any(|(name, value)| name == "REDIS_URL" && value == Some(url.as_ref()));
+    assert!(is_set, "{shell:?}");
+    let run = Process::spawn(shell.current_dir(home).env("REDIS_LOCK", REDIS_LOCK)).unwrap();
+    assert!(run.wait(PATIENCE * 3).await.success());
+    assert!(hosts.ledger.has("finished") && hosts.server.exists("lock:report").await);
+}
+
 #[tokio::test]
 async fn killed_cron_job_keeps_its_lock_for_the_retention() {
     let (hosts, line) = (Hosts::new().await, documented("--busy-status"));
@@ -250,7 +285,7 @@ async fn killed_cron_job_keeps_its_lock_for_the_retention() {
     assert!(held >= duration_of("--hold-at-least", line).unwrap());
 }
 
-/// The lock is released when `timeout` exits, so a child that survived would overlap the next run.
+/// A child that survived `timeout` would overlap the next run.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn timeout_ends_the_children_of_a_hung_job() {
