@@ -2,6 +2,7 @@
 
 mod connecting;
 mod faults;
+mod split_votes;
 mod tokens;
 
 use std::sync::Arc;
