@@ -5,6 +5,7 @@
 mod api_33711a5;
 mod api_408c863;
 mod api_479b6db;
+mod api_809341c;
 mod api_823177b;
 mod api_c24fc7d;
 mod api_e605f69;
@@ -15,6 +16,7 @@ mod features_408c863;
 mod telemetry_33711a5;
 mod telemetry_408c863;
 mod telemetry_479b6db;
+mod telemetry_809341c;
 mod telemetry_823177b;
 mod telemetry_e605f69;
 mod urls_408c863;

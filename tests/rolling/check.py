@@ -31,6 +31,7 @@ QUEUED_MODES = {
     "408c863": ["plain"],
     "479b6db": SINGLE_KEY_MODES,
     "33711a5": SINGLE_KEY_MODES,
+    "809341c": SINGLE_KEY_MODES,
     "current": SINGLE_KEY_MODES,
 }
 
@@ -401,6 +402,10 @@ class Beside479b6db(Beside823177b):
 
 class Beside33711a5(Beside823177b):
     OLD = "33711a5"
+
+
+class Beside809341c(Beside823177b):
+    OLD = "809341c"
 
 
 class Beside408c863(RollingDeployment, unittest.TestCase):
