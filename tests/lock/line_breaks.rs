@@ -54,12 +54,23 @@ pub(crate) async fn beside_a_held_lock<F: Future>(
 }
 
 #[tokio::test]
-async fn native_release_of_a_key_or_tag_with_a_line_break_never_grants_a_held_lock() {
-    for (key, tag) in [(TWO_LINES, "plain"), ("plain", TWO_LINES)] {
-        let (_server, proxy, locks) = start(&["DELEX", "DELIFEQ"]).await;
-        let guard = locks.lock(key, TTL).tag(tag).acquire().await.unwrap();
-        let outcome = beside_a_held_lock(&proxy, &locks, guard.release()).await;
-        assert_eq!(outcome, ReleaseOutcome::Released);
+async fn native_release_of_a_key_with_a_line_break_never_grants_a_held_lock() {
+    let (_server, proxy, locks) = start(&["DELEX", "DELIFEQ"]).await;
+    let guard = lock_exclusive(&locks, TWO_LINES).await.unwrap();
+    let outcome = beside_a_held_lock(&proxy, &locks, guard.release()).await;
+    assert_eq!(outcome, ReleaseOutcome::Released);
+}
+
+/// Tags and owners are encoded, so only another client's token can contain a line break.
+#[tokio::test]
+async fn token_with_a_line_break_is_never_sent_with_a_native_release() {
+    for (token, is_native) in [("one-line", true), (TWO_LINES, false)] {
+        let (server, proxy, locks) = start(&["DELEX", "DELIFEQ"]).await;
+        server.set_px("lock:theirs", token, 600_000).await;
+        let removed = locks.remove("theirs", token).await;
+        let was_native = proxy.commands().iter().any(|sent| sent.is("DELEX"));
+        assert_eq!(was_native, is_native, "{token:?}");
+        assert!(removed.unwrap() && !server.exists("lock:theirs").await);
     }
 }
 
