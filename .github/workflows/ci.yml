@@ -20,6 +20,16 @@ jobs:
         env:
           RUSTUP_TOOLCHAIN: 1.95.0
 
+  # Checks both crates with the `rust-version` of Cargo.toml.
+  msrv:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      # Installed here because `.ci/long` skips a step whose toolchain it cannot install.
+      - run: rustup toolchain install 1.89.0 --profile minimal --no-self-update
+      - run: .ci/long msrv
+
   # The test harness needs Linux, so these systems only build the library and the command.
   build:
     strategy:

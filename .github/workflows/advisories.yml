@@ -1,0 +1,19 @@
+name: Security advisories
+
+# Advisories appear independently of this repository, so they are checked daily and do not block pull requests.
+on:
+  schedule:
+    - cron: "17 5 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo install --locked --version '^0.19' cargo-deny
+      - run: cargo deny --locked --workspace check advisories
