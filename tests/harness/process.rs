@@ -105,6 +105,8 @@ pub struct Process {
     child: Mutex<Child>,
     lines: Arc<Feed<String>>,
     reader: Option<JoinHandle<()>>,
+    /// The thread that copies standard error to the output of the test.
+    error_reader: Option<JoinHandle<()>>,
     name: String,
 }
 
@@ -121,6 +123,7 @@ impl Process {
             child,
             lines: Arc::default(),
             reader: None,
+            error_reader: None,
             name,
         })
     }
@@ -165,6 +168,8 @@ impl Process {
     /// immediately if its environment variables are missing, because `cargo test -- --ignored` runs
     /// it without them.
     ///
+    /// The child's standard error is shown only if the calling test fails, or with `--nocapture`.
+    ///
     /// # Panics
     ///
     /// If this test binary cannot be started again.
@@ -185,11 +190,22 @@ impl Process {
         ]);
         command
             .stdin(Stdio::null())
+            .stderr(Stdio::piped())
             .env(ALONE, name)
             .envs(variables.iter().copied());
-        Self::spawn_reading(&mut command).unwrap_or_else(|error| {
+        let mut process = Self::spawn_reading(&mut command).unwrap_or_else(|error| {
             panic!("the test {test:?} could not be started as a process: {error}")
-        })
+        });
+        let errors = lock(&process.child).stderr.take();
+        process.error_reader = errors.map(|errors| {
+            // libtest captures `eprintln!` in the threads that a test spawns.
+            thread::spawn(move || {
+                for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
+                    eprintln!("{}", String::from_utf8_lossy(&line));
+                }
+            })
+        });
+        process
     }
 
     /// Returns the process id.
@@ -353,5 +369,13 @@ impl Drop for Process {
         // The reader thread is not joined, because a grandchild process may keep the stdout pipe
         // open and block the thread.
         drop(self.reader.take());
+        // The child's last lines must arrive before the test ends. For the same reason as above,
+        // this wait has a limit.
+        if let Some(reader) = &self.error_reader {
+            let deadline = Instant::now() + Duration::from_secs(1);
+            while !reader.is_finished() && Instant::now() < deadline {
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
     }
 }
