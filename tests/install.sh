@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the crate as the README says, outside the checkout, and runs the README's example on a temporary Redis server:
+# Installs the crate as the README says, outside the checkout, and runs the README's two programs on a temporary Redis server:
 #
 # - from a git URL, in an existing project whose lock file has older versions of shared dependencies;
 # - from the packages that would be published.
@@ -40,22 +40,28 @@ start_redis() {
     fail "redis-server did not start: $(cat "$scratch/redis.log")"
 }
 
-# readme_block LANGUAGE: prints the README's code block in that language.
+# readme_block LANGUAGE [N]: prints the README's Nth code block in that language, by default the first.
 readme_block() {
-    sed -n "/^\`\`\`$1/,/^\`\`\`\$/p" "$root/README.md" | sed '1d;$d'
+    awk -v language="$1" -v wanted="${2:-1}" '
+        /^```/ { is_wanted = index($0, "```" language) == 1 && ++seen == wanted; next }
+        is_wanted' "$root/README.md"
 }
 
-# new_project NAME: creates a project with the README's example and no dependencies, and enters it.
+# new_project NAME: creates a project with the README's programs and no dependencies, and enters it.
 new_project() {
-    mkdir -p "$scratch/$1/src"
+    mkdir -p "$scratch/$1/src/bin"
     cd "$scratch/$1"
     printf '[package]\nname = "%s"\nedition = "2024"\n\n' "$1" >Cargo.toml
-    readme_block rust | sed -e "s/127.0.0.1:6379/127.0.0.1:$port/" -e "s/127.0.0.1:3000/127.0.0.1:$((port + 100))/" >src/main.rs
+    readme_block rust 1 | sed "s/127.0.0.1:6379/127.0.0.1:$port/" >"src/bin/$1-opening.rs"
+    readme_block rust 2 | sed -e "s/127.0.0.1:6379/127.0.0.1:$port/" -e "s/127.0.0.1:3000/127.0.0.1:$((port + 100))/" >src/main.rs
 }
 
 run_example() {
     local output
     cargo build --quiet
+    output=$("$CARGO_TARGET_DIR/debug/${PWD##*/}-opening")
+    grep -qx "syncing order 123" <<<"$output" || fail "The opening program printed: $output"
+
     "$CARGO_TARGET_DIR/debug/${PWD##*/}" &
     service=$!
     output=$(curl --silent --noproxy '*' --retry 10 --retry-connrefused --retry-delay 1 -X POST "127.0.0.1:$((port + 100))/orders/123/pay")
@@ -100,6 +106,6 @@ from_packages() {
 
 start_redis
 from_git
-echo "The README's example runs from a git URL."
+echo "The README's programs run from a git URL."
 from_packages
-echo "The README's example runs from the packages."
+echo "The README's programs run from the packages."

@@ -14,9 +14,9 @@ use tokio::sync::watch;
 
 mod invalid_calls;
 mod middleware;
-mod payment;
 mod requests;
 mod servers;
+mod shutdown_recipes;
 mod streams;
 mod time_limit;
 mod uploads;

@@ -1,5 +1,5 @@
-//! Runs the examples of the manual's `migrating.md` that use another lock, which are the files in
-//! `migration/`. Old and new code must exclude each other, as a rolling deployment requires.
+//! Runs the migrations from another lock that the manual's `migrating.md` describes.
+//! Old and new code must exclude each other, as a rolling deployment requires.
 
 use lock_runtime::{LockError, ReleaseOutcome};
 use tests::managers::{patient, patient_connection};
@@ -36,7 +36,25 @@ mod from_set_nx {
 mod from_rslock {
     use super::*;
 
-    include!("migration/rslock.rs");
+    use std::time::Duration;
+
+    async fn before(locks: &rslock::LockManager, id: u64) -> anyhow::Result<()> {
+        let lock = locks
+            .lock(
+                format!("lock:order:{id}").as_bytes(),
+                Duration::from_secs(30),
+            )
+            .await?;
+        println!("syncing {id}");
+        locks.unlock(&lock).await;
+        Ok(())
+    }
+
+    #[lock_runtime::redis_lock(key = "order:<id>", ttl = "30s", wait = "500ms", on_cancel = finish)]
+    async fn after(id: u64) -> anyhow::Result<()> {
+        println!("syncing {id}");
+        Ok(())
+    }
 
     #[tokio::test]
     async fn old_and_new_code_exclude_each_other() {

@@ -13,6 +13,8 @@ use tests::process::Process;
 use tests::server::RedisServer;
 use tests::{PATIENCE, TempDir, eventually, temp_dir};
 
+mod service;
+
 const REFERENCE: &str = "lock-runtime/docs/redis_lock.md";
 const TESTING: &str = "lock-runtime/docs/testing.md";
 /// The user's manual, which is packaged and included in the API documentation.
@@ -193,8 +195,12 @@ fn documented_commands_exist() {
 }
 
 #[test]
-fn both_readmes_have_the_same_code() {
+fn readmes_have_the_same_code() {
     assert_eq!(blocks(&read("README.md")), blocks(&read("README.zh-CN.md")));
+    assert_eq!(
+        block_containing("lock-runtime/README.md", "fn main()"),
+        block_containing("README.md", "fn sync_order")
+    );
 }
 
 /// Each Rust example in the manual must be either a doctest or a copy of a file that a test runs.
@@ -205,12 +211,12 @@ fn every_rust_example_is_tested() {
         "tests/integration/migration",
         "tests/integration/recipes",
         "tests/integration/shutdown",
-        "tests/integration/transactions",
     ];
     let excerpts: Vec<_> = excerpts
         .iter()
         .flat_map(|folder| files(folder, "rs"))
         .map(read)
+        .chain([service::end_of_main()])
         .collect();
     for (path, text) in pages() {
         let is_compiled = doctested.contains(&format!("\"{}\"", path.display()))
@@ -368,6 +374,13 @@ impl ExternalCrate {
         stdout
     }
 
+    /// Starts the built program, and captures both its output and its errors.
+    fn spawn(&self) -> Process {
+        let program = format!("{}/debug/{}", Self::TARGET, self.name);
+        Process::spawn_interactive(Command::new("sh").args(["-c", r#"exec "$0" 2>&1"#, &program]))
+            .unwrap()
+    }
+
     fn command(&self, command: &str) -> Command {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args([
@@ -405,30 +418,46 @@ struct ReadmeService {
     process: Process,
     address: SocketAddr,
     server: RedisServer,
-    _crate: ExternalCrate,
+    shop: ExternalCrate,
 }
 
 impl ReadmeService {
     /// Builds and starts the program. `adapt` can edit its source.
     async fn start(name: &str, edition: &str, adapt: impl FnOnce(String) -> String) -> Self {
+        let shop = ExternalCrate::new(name, edition, |dependencies| dependencies);
+        Self::start_in(shop, adapt).await
+    }
+
+    async fn start_in(shop: ExternalCrate, adapt: impl FnOnce(String) -> String) -> Self {
         let server = RedisServer::start().await;
         let address = SocketAddr::from(([127, 0, 0, 1], tests::free_port()));
-        let example = block_containing("README.md", "fn main()")
+        let example = block_containing("README.md", "axum::serve")
             .replace("redis://127.0.0.1:6379", &server.url())
             .replace("127.0.0.1:3000", &address.to_string());
-        let shop = ExternalCrate::new(name, edition, |dependencies| dependencies);
         shop.write("src/main.rs", &adapt(example));
         shop.cargo("build").await;
-        let program = format!("{}/debug/{}", ExternalCrate::TARGET, shop.name);
-        let process = Process::spawn_interactive(&mut Command::new(program)).unwrap();
+        let process = shop.spawn();
         let service = Self {
             process,
             address,
             server,
-            _crate: shop,
+            shop,
         };
         service.wait_until_listening(true).await;
         service
+    }
+
+    /// Starts the program again, with no keys in Redis.
+    async fn restart(&mut self) {
+        self.process.kill();
+        self.server.call::<()>(&["FLUSHALL"]).await;
+        self.process = self.shop.spawn();
+        self.wait_until_listening(true).await;
+    }
+
+    fn signal(&self, signal: Signal) {
+        let id = Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
+        kill_process(id, signal).unwrap();
     }
 
     async fn wait_until_listening(&self, is_listening: bool) {
@@ -437,6 +466,24 @@ impl ReadmeService {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn opening_program_runs_outside_the_workspace() {
+    let server = RedisServer::start().await;
+    let program = block_containing("README.md", "fn sync_order");
+    let shop = ExternalCrate::new("opening", "2024", |dependencies| dependencies);
+    shop.write(
+        "src/main.rs",
+        &program.replace("redis://127.0.0.1:6379", &server.url()),
+    );
+    assert!(shop.cargo("run").await.contains("syncing order 123"));
+    assert!(!server.exists("lock:order:123").await);
+
+    server.set_px("lock:order:123", "another", 60_000).await;
+    let second = shop.spawn();
+    second.wait_for_line("Busy").await;
+    assert!(!second.wait(PATIENCE).await.success());
 }
 
 /// The handler gets a payment that ends when the test writes a line.
@@ -495,8 +542,7 @@ async fn readme_example_runs_outside_the_workspace() {
         assert_eq!(pay(124).await.0, 503);
         service.wait_for_line("outcome=\"unavailable\"").await;
 
-        let id = Pid::from_raw(service.id().try_into().unwrap()).unwrap();
-        kill_process(id, Signal::INT).unwrap();
+        readme.signal(Signal::INT);
         assert!(service.wait(PATIENCE).await.success());
     }
 }

@@ -4,8 +4,10 @@
 //! in `controls/` are negative controls: plausible recipes with a fault that the harness must find.
 #![expect(clippy::unused_async, reason = "the recipes await their dependencies")]
 
+mod blocking;
 mod commands;
 mod consumer;
+mod fencing;
 mod harness;
 mod jobs;
 mod ledger;
@@ -23,4 +25,11 @@ fn assert_documented(page: &str, text: &str) {
         words(page).contains(&words(text)),
         "not documented:\n{text}"
     );
+}
+
+/// Advances the paused clock, which does not move by itself while `spawn_blocking` runs.
+pub(crate) async fn advance_seconds(seconds: u64) {
+    for _ in 0..seconds {
+        tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    }
 }

@@ -116,6 +116,19 @@ mod stale_locks {
         ];
         assert_eq!(left, expected.map(|key| (key, 1)));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn result_shows_whether_every_lock_was_listed() {
+        let locks = LockManager::in_memory();
+        let faults = locks.faults().unwrap();
+        for (ids, is_complete) in [(0..5_000, true), (5_000..100_001, false)] {
+            for id in ids {
+                faults.give_to(&format!("order:{id}"), "another", TTL);
+            }
+            let result = clear_locks_of(&locks, "dead", "order:*").await;
+            assert_eq!(result.unwrap(), is_complete);
+        }
+    }
 }
 
 mod streaming {
@@ -151,6 +164,14 @@ mod streaming {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn slow_download_outlasts_the_ttl() {
+        let body = export(State(LockManager::in_memory()), Path(7)).await;
+        let mut rows = body.unwrap().into_data_stream();
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        assert_eq!(rows.next().await.unwrap().unwrap(), "7.1");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn stream_fails_after_max_hold() {
         let body = export(State(LockManager::in_memory()), Path(7))
             .await
@@ -177,9 +198,24 @@ mod first_free {
         let (first, _guard) = claim_shard(&locks, 2).await.unwrap();
         let ttl = Duration::from_secs(30);
         locks.faults().unwrap().give_to("shard:1", "killed", ttl);
+        // With a latency, even a loop that never pauses advances the clock.
+        locks.faults().unwrap().slow_down(Duration::from_millis(10));
+        let (recorder, _installed) = tests::events::Recorder::install();
         let restarted = tokio::time::timeout(ttl * 2, claim_shard(&locks, 2));
         let (second, _guard) = restarted.await.unwrap().unwrap();
         assert_eq!([first, second], [0, 1]);
+        let events = recorder.events().into_iter();
+        let attempts = events.filter(|it| it.field("outcome") == "busy").count();
+        assert!((1..100).contains(&attempts), "{attempts} failed attempts");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shard_stays_claimed_beyond_the_ttl() {
+        let locks = LockManager::in_memory();
+        let (_, guard) = claim_shard(&locks, 1).await.unwrap();
+        let rival = tokio::time::timeout(Duration::from_secs(100), claim_shard(&locks, 1));
+        assert!(rival.await.is_err(), "two processes have the shard");
+        assert!(!guard.is_lost());
     }
 }
 
@@ -188,7 +224,21 @@ mod cluster_slots {
 
     use super::{PATIENCE, TTL, patient};
 
-    include!("recipes/cluster_slots.rs");
+    use lock_runtime::{LockError, LockManager, LockManagerBuilder, redis_lock};
+
+    fn builder() -> LockManagerBuilder {
+        LockManager::builder().prefix("lock:{bank}:")
+    }
+
+    #[redis_lock(
+        key = "account:<one>",
+        key = "account:<other>",
+        ttl = "30s",
+        wait = "5s"
+    )]
+    async fn reconcile(one: u64, other: u64) -> Result<(), LockError> {
+        Ok(())
+    }
 
     #[tokio::test]
     async fn cross_slot_error_suggests_a_prefix_with_a_hash_tag() {
@@ -215,7 +265,7 @@ mod cluster_slots {
 }
 
 mod blocking {
-    use std::sync::mpsc::{Receiver, channel};
+    use std::sync::mpsc::{Receiver, channel, sync_channel};
 
     use super::{PATIENCE, eventually, two_processes};
 
@@ -226,7 +276,7 @@ mod blocking {
 
     impl Index {
         fn compact(&self) {
-            self.0.recv().ok();
+            while self.0.recv().is_ok() {}
         }
     }
 
@@ -243,6 +293,35 @@ mod blocking {
         drop(finish);
         work.await.unwrap().unwrap();
         assert!(!server.exists("lock:index").await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_is_renewed_for_up_to_an_hour() {
+        let locks = LockManager::in_memory();
+        let (finish, finished) = sync_channel(0);
+        let (runtime, shared) = (Handle::current(), locks.clone());
+        tokio::task::spawn_blocking(move || compact(&runtime, &shared, &Index(finished)));
+        let has_started = async || finish.try_send(()).is_ok();
+        eventually("the compaction starts", PATIENCE, has_started).await;
+        for (seconds, is_held) in [(3500, true), (200, false)] {
+            crate::recipe_faults::advance_seconds(seconds).await;
+            assert_eq!(locks.inspect("index").await.unwrap().is_some(), is_held);
+        }
+    }
+}
+
+mod normalized_key {
+    use lock_runtime::{LockError, LockManager, redis_lock};
+
+    #[redis_lock(key = "coupon:<code.trim().to_lowercase()>", ttl = "30s", lease = lock)]
+    async fn key_of(code: &str) -> Result<String, LockError> {
+        Ok(lock.key().to_owned())
+    }
+
+    #[tokio::test]
+    async fn placeholder_normalizes_text() {
+        let key = LockManager::in_memory().scope(key_of(" Ab")).await;
+        assert_eq!(key.unwrap(), "lock:coupon:ab");
     }
 }
 

@@ -74,7 +74,22 @@ mod sigterm {
 
         use super::super::{Duration, LockManager, terminated};
 
-        include!("shutdown/axum.rs");
+        async fn serve(
+            listener: TcpListener,
+            routes: axum::Router,
+            locks: LockManager,
+        ) -> Result<(), Box<dyn Error>> {
+            let app = routes.layer(
+                locks
+                    .layer()
+                    .finish_on_cancel()
+                    .give_up_after(Duration::from_secs(60)),
+            );
+            axum::serve(listener, app)
+                .with_graceful_shutdown(terminated())
+                .await?;
+            Ok(locks.shutdown(Duration::from_secs(10)).await?)
+        }
 
         async fn pay(Path((name, order_id)): Path<(String, u64)>) -> Result<String, StatusCode> {
             super::log_and_pay(&name, order_id)
@@ -95,13 +110,9 @@ mod sigterm {
     }
 
     mod with_actix {
-        use std::error::Error;
-        use std::net::TcpListener;
-        use std::time::Duration;
+        use actix_web::web;
 
-        use actix_web::{App, HttpServer, web};
-
-        use super::super::{LockError, LockManager, terminated};
+        use super::super::{LockError, terminated};
 
         include!("shutdown/actix.rs");
 
@@ -142,15 +153,11 @@ mod sigterm {
     }
 
     mod with_tonic {
-        use std::error::Error;
-        use std::net::SocketAddr;
         use std::sync::Arc;
 
-        use tonic::service::Routes;
-        use tonic::transport::Server;
         use tonic::{Request, Response, Status};
 
-        use super::super::{Duration, LockManager, terminated};
+        use super::super::terminated;
         use crate::frameworks::tonic_service::{Orders, OrdersServer};
 
         include!("shutdown/tonic.rs");

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager};
 use rusqlite::{Connection, Transaction};
-use tests::TempDir;
+use tests::{PATIENCE, TempDir};
 
 #[derive(Debug, thiserror::Error)]
 enum AppError {
@@ -14,35 +14,47 @@ enum AppError {
     Database(#[from] rusqlite::Error),
 }
 
-fn balance(db: &Connection, id: u64) -> Result<i64, rusqlite::Error> {
+fn balance(db: &Connection, id: i64) -> Result<i64, rusqlite::Error> {
     db.query_row("SELECT balance FROM accounts WHERE id = ?1", [id], |row| {
         row.get(0)
     })
 }
 
-/// Simulates a slow step by yielding twice.
-async fn approved(_id: u64, _left: i64) -> Result<(), AppError> {
-    tokio::task::yield_now().await;
-    tokio::task::yield_now().await;
+include!("recipes/withdraw.rs");
+
+#[redis_lock(key = "account:<id>", ttl = "30s")]
+async fn add(transaction: &Transaction<'_>, id: i64, cents: i64) -> Result<(), AppError> {
+    let update = "UPDATE accounts SET balance = balance + ?1 WHERE id = ?2";
+    transaction.execute(update, (cents, id))?;
     Ok(())
 }
 
-// The examples of the manual's `orders.md`.
-include!("transactions/withdraw.rs");
-include!("transactions/deposit.rs");
+/// Like an async client, this keeps its transaction in the future. `add` re-enters the lock.
+#[redis_lock(key = "account:<id>", ttl = "30s", on_lost = cancel)]
+async fn deposit(pool: &Pool, id: i64, cents: i64) -> Result<(), AppError> {
+    let mut db = pool.get()?;
+    let transaction = db.transaction()?;
+    add(&transaction, id, cents).await?;
+    tokio::task::yield_now().await;
+    tokio::task::yield_now().await;
+    Ok(transaction.commit()?)
+}
 
-/// Opens a new connection for each caller.
-struct Pool(TempDir);
+/// Opens a new connection for each caller. As in most databases, it has no timeout by default.
+#[derive(Clone)]
+struct Pool(Arc<TempDir>);
 
 impl Pool {
     fn get(&self) -> Result<Connection, rusqlite::Error> {
-        Connection::open(self.0.path().join("bank.sqlite"))
+        let mut db = Connection::open(self.0.path().join("bank.sqlite"))?;
+        db.busy_handler(Some(|_| true))?;
+        Ok(db)
     }
 }
 
 /// Creates a database in which account 7 has a balance of 100, and opens a connection to it.
 fn bank() -> (Pool, Connection) {
-    let pool = Pool(tests::temp_dir());
+    let pool = Pool(tests::temp_dir().into());
     let db = pool.get().unwrap();
     db.execute_batch(
         "CREATE TABLE requests (id TEXT PRIMARY KEY);
@@ -56,7 +68,7 @@ fn bank() -> (Pool, Connection) {
 /// Returns the balance that the next holder sees. This function has no `wait` option, so it fails
 /// unless the lock is free.
 #[redis_lock(key = "account:<id>", ttl = "30s")]
-async fn read(db: &Connection, id: u64) -> Result<i64, AppError> {
+async fn read(db: &Connection, id: i64) -> Result<i64, AppError> {
     Ok(balance(db, id)?)
 }
 
@@ -66,9 +78,9 @@ async fn read(db: &Connection, id: u64) -> Result<i64, AppError> {
 async fn next_holder_sees_data_committed_inside_the_previous_body() {
     let (pool, other) = bank();
     let scenario = async {
-        assert_eq!(withdraw(&pool, "a", 7, 30).await.unwrap(), 70);
+        assert_eq!(withdraw(pool.clone(), "a".into(), 7, 30).await.unwrap(), 70);
         assert_eq!(read(&other, 7).await.unwrap(), 70);
-        deposit(&pool, "b", 7, 5).await.unwrap();
+        deposit(&pool, 7, 5).await.unwrap();
         assert_eq!(read(&other, 7).await.unwrap(), 75);
     };
     LockManager::in_memory().scope(scenario).await;
@@ -79,12 +91,25 @@ async fn retry_after_the_commit_fails_and_changes_nothing() {
     let (pool, other) = bank();
     let scenario = async {
         for is_first in [true, false] {
-            assert_eq!(withdraw(&pool, "a", 7, 30).await.is_ok(), is_first);
-            assert_eq!(deposit(&pool, "b", 7, 5).await.is_ok(), is_first);
-            assert_eq!(balance(&other, 7).unwrap(), 75);
+            assert_eq!(
+                withdraw(pool.clone(), "a".into(), 7, 30).await.is_ok(),
+                is_first
+            );
+            assert_eq!(balance(&other, 7).unwrap(), 70);
         }
     };
     LockManager::in_memory().scope(scenario).await;
+}
+
+#[tokio::test]
+async fn blocked_database_fails_the_withdrawal_and_frees_the_account() {
+    let ((pool, other), locks) = (bank(), LockManager::in_memory());
+    other.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let call = locks.scope(withdraw(pool, "a".into(), 7, 30));
+    let result = tests::clock::timeout(PATIENCE * 3, call).await;
+    let error = result.expect("the withdrawal hangs").unwrap_err();
+    assert_eq!(error.to_string(), "database is locked");
+    assert_eq!(locks.scope(read(&other, 7)).await.unwrap(), 100);
 }
 
 /// A documented limit: if the caller owns the transaction, the lock is released before the caller
@@ -112,7 +137,7 @@ async fn lock_is_released_before_the_callers_commit() {
 async fn lost_lease_rolls_back_the_transaction() {
     let (pool, other) = bank();
     let locks = LockManager::in_memory();
-    let call = locks.scope(withdraw(&pool, "a", 7, 30));
+    let call = locks.scope(deposit(&pool, 7, 5));
     let lost = locks
         .faults()
         .unwrap()
@@ -120,7 +145,8 @@ async fn lost_lease_rolls_back_the_transaction() {
         .await;
     assert!(matches!(lost, Err(AppError::Lock(error)) if error.kind() == LockErrorKind::Lost));
     assert_eq!(balance(&other, 7).unwrap(), 100);
-    assert_eq!(locks.scope(withdraw(&pool, "a", 7, 30)).await.unwrap(), 70);
+    locks.scope(deposit(&pool, 7, 5)).await.unwrap();
+    assert_eq!(balance(&other, 7).unwrap(), 105);
 }
 
 /// A documented limit: like any other caller, a middleware commits after the lock is released.
@@ -144,7 +170,7 @@ mod transaction_middleware {
     }
 
     #[redis_lock(key = "account:<id>", ttl = "30s")]
-    async fn pay_in(State(bank): State<Arc<Bank>>, Path(id): Path<u64>) -> Result<(), LockError> {
+    async fn pay_in(State(bank): State<Arc<Bank>>, Path(id): Path<i64>) -> Result<(), LockError> {
         lock(&bank.db)
             .execute(
                 "UPDATE accounts SET balance = balance + 5 WHERE id = ?1",
@@ -155,7 +181,7 @@ mod transaction_middleware {
     }
 
     #[redis_lock(key = "account:<id>", ttl = "30s")]
-    async fn next_holder(bank: &Bank, id: u64) -> Result<i64, LockError> {
+    async fn next_holder(bank: &Bank, id: i64) -> Result<i64, LockError> {
         Ok(balance(&lock(&bank.other), id).unwrap())
     }
 

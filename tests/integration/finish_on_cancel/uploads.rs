@@ -23,6 +23,8 @@ enum Layer {
     Plain,
     FinishOnCancel,
     Grpc,
+    /// The layer of the manual's tonic server.
+    Documented,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -103,6 +105,7 @@ async fn serve(host: Host, layer: Layer, locks: &LockManager, routes: Router) ->
         Layer::Plain => serve_with!(locks.layer()),
         Layer::FinishOnCancel => serve_with!(locks.layer().finish_on_cancel()),
         Layer::Grpc => serve_with!(locks.layer().finish_on_cancel().grpc()),
+        Layer::Documented => super::shutdown_recipes::with_tonic::start(routes, locks).await,
     }
 }
 
@@ -153,6 +156,18 @@ async fn cancelled_upload_is_not_stored() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn documented_server_does_not_store_a_cancelled_upload() {
+    let step = cancel_upload(
+        Host::Tonic,
+        Layer::Documented,
+        Method::LocksThenReads,
+        false,
+    )
+    .await;
+    assert_eq!(step, Some(Step::Failed(Code::Aborted)));
 }
 
 #[tokio::test]

@@ -34,6 +34,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 pub(super) enum Event {
     /// A second caller arrives, and finds the key busy.
     Duplicate,
+    /// Like `Duplicate`, but the work is healthy and takes this long.
+    Slow(Duration),
     CallerLeaves,
     /// A dependency returns an error before it has any effect.
     Error,
@@ -116,6 +118,7 @@ pub(super) async fn work() -> Result<(), LockError> {
             kill_process(getpid(), Signal::KILL).unwrap();
             pending::<()>().await;
         }
+        Some(Event::Slow(duration)) => sleep(duration).await,
         Some(_) => sleep(Duration::from_secs(3)).await,
         None => sleep(STEP).await,
     }
@@ -177,6 +180,24 @@ pub(super) fn exceptions(
     events.into_iter().filter_map(exception).collect()
 }
 
+/// Asserts that healthy work of this many seconds starts once and finishes, beside a second caller.
+pub(super) async fn assert_slow_work_runs_once(
+    seconds: u64,
+    attempt: impl AsyncFn(&LockManager) -> Reply,
+) {
+    let (folder, event) = (temp_dir(), Event::Slow(Duration::from_secs(seconds)));
+    prepare(folder.path(), event);
+    simulate(event, &attempt).await;
+    let counts = ["started", "finished", "replied", "failed"].map(|entry| ledger().count(entry));
+    assert_eq!(counts, [1, 1, 2, 0]);
+}
+
+/// Runs `call` in the body of another lock.
+#[redis_lock(key = "outer", ttl = "1h", or_else = |error| panic!("{error}"))]
+pub(super) async fn under_outer_lock<T>(call: impl Future<Output = T>) -> T {
+    call.await
+}
+
 fn verdict(kind: Work) -> Option<Verdict> {
     let ledger = ledger();
     let effects = match kind {
@@ -213,7 +234,11 @@ async fn simulate(event: Event, attempt: &impl AsyncFn(&LockManager) -> Reply) {
     match event {
         Event::NestedBusy => faults.give_to("nested", "another", HOUR),
         Event::NestedDone => locks.scope(nested()).await.unwrap(),
-        Event::Outage => faults.go_down_for(OUTAGE),
+        Event::Outage => {
+            // With a latency, even a loop that never pauses advances the clock.
+            faults.slow_down(STEP);
+            faults.go_down_for(OUTAGE);
+        }
         _ => {}
     }
     let midway = async || {

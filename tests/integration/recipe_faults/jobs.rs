@@ -1,10 +1,16 @@
-//! The recipes whose work can be restarted: scheduled jobs, the leader, rebuilds and the cache.
+//! The recipes whose work can be restarted: scheduled jobs, migrations, the leader, rebuilds and
+//! caches.
+
+use lock_runtime::LockManager;
 
 use super::harness::Event::{
     CallerLeaves, Error, Hang, Kill, LeaseLost, NestedBusy, NestedDone, Outage,
 };
 use super::harness::Verdict::{Lost, Repeated, Reported};
-use super::harness::{Event, Reply, Verdict, Work, exceptions, ledger, work};
+use super::harness::{
+    Event, Reply, Verdict, Work, assert_slow_work_runs_once, exceptions, ledger, prepare,
+    under_outer_lock, work,
+};
 use super::{ORDERS, RECIPES, assert_documented};
 
 /// Under these events there is no second caller to take over, so the first gets an error.
@@ -60,6 +66,41 @@ mod takeover {
         assert_eq!(found, WITHOUT_A_SUCCESSOR);
         assert_documented(ORDERS, include_str!("../recipes/takeover.rs"));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn job_outlasts_the_ttl() {
+        assert_slow_work_runs_once(100, async |_| nightly_report("2030-01-31").await.into()).await;
+    }
+}
+
+mod migration {
+    use super::*;
+
+    include!("../recipes/wait_forever.rs");
+
+    struct Database;
+
+    impl Database {
+        async fn apply_migrations(&self) -> anyhow::Result<()> {
+            if !ledger().has("finished") {
+                work().await?;
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn another_instance_finishes_a_migration_unless_it_hangs() {
+        let found = exceptions(Work::Restartable, async |_| migrate(&Database).await.into());
+        assert_eq!(found[0], (Hang, Lost));
+        assert_eq!(found[1..], WITHOUT_A_SUCCESSOR);
+        assert_documented(RECIPES, "A migration that hangs blocks every instance");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn migration_outlasts_the_ttl() {
+        assert_slow_work_runs_once(100, async |_| migrate(&Database).await.into()).await;
+    }
 }
 
 mod leader {
@@ -102,6 +143,39 @@ mod leader {
         assert_documented(RECIPES, include_str!("../recipes/leader.rs"));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn step_outlasts_the_ttl() {
+        assert_slow_work_runs_once(25, async |_| {
+            let node = Node::default();
+            node.until_idle(run_node(&node)).await
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn candidate_waits_without_an_error() {
+        let (locks, node, hour) = (
+            LockManager::in_memory(),
+            Node::default(),
+            Duration::from_secs(3600),
+        );
+        locks
+            .faults()
+            .unwrap()
+            .give_to("leader", "another", hour * 2);
+        assert!(timeout(hour, locks.scope(lead(&node))).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_pauses_after_a_failure() {
+        let (folder, locks, node) = (tests::temp_dir(), LockManager::in_memory(), Node::default());
+        prepare(folder.path(), Error);
+        timeout(Duration::from_millis(100), locks.scope(run_node(&node)))
+            .await
+            .unwrap_err();
+        assert_eq!(ledger().count("called"), 1);
+    }
+
     mod control {
         use super::{Hang, Lost, Node, Work, exceptions};
 
@@ -129,9 +203,7 @@ mod rebuild {
     use std::time::Duration;
 
     use futures_util::future::try_join_all;
-    use lock_runtime::LockManager;
 
-    use super::super::harness::prepare;
     use super::*;
 
     include!("../recipes/one_queued.rs");
@@ -185,6 +257,12 @@ mod rebuild {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn rebuild_outlasts_the_ttl() {
+        assert_slow_work_runs_once(100, async |_| request_rebuild(&Site::new(7)).await.into())
+            .await;
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn burst_takes_two_runs_for_each_site() {
         let folder = tests::temp_dir();
         prepare(folder.path(), Event::Duplicate);
@@ -235,5 +313,41 @@ mod cache {
         let found = exceptions(Work::Restartable, async |_| report(&Cache, 7).await.into());
         assert_eq!(found, WITHOUT_A_SUCCESSOR);
         assert_documented(RECIPES, include_str!("../recipes/cache.rs"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hit_needs_no_redis() {
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
+        prepare(folder.path(), Outage);
+        locks.scope(report(&Cache, 7)).await.unwrap();
+        locks.faults().unwrap().go_down();
+        assert_eq!(locks.scope(report(&Cache, 7)).await.unwrap(), "report 7");
+    }
+}
+
+mod best_effort {
+    use std::time::Duration;
+
+    use super::*;
+
+    include!("../recipes/best_effort.rs");
+
+    async fn refresh(id: u64) -> anyhow::Result<u64> {
+        Ok(id)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_outage_runs_the_work_without_the_lock() {
+        let locks = LockManager::in_memory();
+        let faults = locks.faults().unwrap();
+        let scenario = async || {
+            faults.give_to("cache:7", "another", Duration::from_secs(30));
+            refresh_best_effort(7).await.unwrap_err();
+            faults.go_down();
+            assert_eq!(refresh_best_effort(7).await.unwrap(), 7);
+            faults.recover();
+        };
+        locks.scope(scenario()).await;
+        locks.scope(under_outer_lock(scenario())).await;
     }
 }

@@ -4,7 +4,9 @@ use super::harness::Event::{
     CallerLeaves, Duplicate, Hang, Kill, LeaseLost, NestedBusy, NestedDone,
 };
 use super::harness::Verdict::{Lost, Repeated, Reported};
-use super::harness::{Event, Reply, Verdict, Work, exceptions, ledger, work};
+use super::harness::{
+    Event, Reply, Verdict, Work, exceptions, ledger, prepare, under_outer_lock, work,
+};
 use super::{ERRORS, ORDERS, assert_documented};
 
 /// The harness's gateway ignores idempotency keys, so it charges twice where the manual says that
@@ -59,17 +61,24 @@ mod handler {
         let found = exceptions(Work::Irreversible, async |locks| send(routes(locks)).await);
         assert_eq!(found, PAYMENT_EXCEPTIONS);
         let readme = include_str!("../../../README.md");
-        for page in [
-            readme,
-            include_str!("../../../lock-runtime/README.md"),
-            include_str!("../../../lock-runtime/docs/crate.md"),
-        ] {
+        for page in [readme, include_str!("../../../lock-runtime/docs/crate.md")] {
             assert_documented(page, include_str!("../recipes/handler.rs"));
         }
         assert_documented(
             readme,
             "idempotency key covers a request that hangs, loses its lock or is killed",
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_request_ends_after_its_client_has_left() {
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
+        prepare(folder.path(), Hang);
+        let request = tokio::time::timeout(Duration::from_secs(1), send(routes(&locks)));
+        request.await.unwrap_err();
+        let unfinished = locks.shutdown(Duration::from_secs(10)).await.unwrap_err();
+        assert_eq!(unfinished.requests, 1);
+        locks.shutdown(Duration::from_secs(51)).await.unwrap();
     }
 
     mod control {
@@ -120,6 +129,21 @@ mod duplicates {
         );
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn duplicate_under_an_outer_lock_succeeds_if_paid_and_never_invites_a_retry() {
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
+        prepare(folder.path(), Duplicate);
+        locks
+            .faults()
+            .unwrap()
+            .give_to("payment:8", "another", Duration::from_secs(30));
+        for (request_id, status) in [("7", 200), ("7", 200), ("8", 500)] {
+            let call = under_outer_lock(status_of_payment(request_id.to_owned()));
+            assert_eq!(locks.scope(call).await, status);
+        }
+        assert_eq!(ledger().count("started"), 1);
+    }
+
     #[tokio::test]
     async fn held_misses_a_guard_and_another_task_as_documented() {
         let (locks, ttl) = (LockManager::in_memory(), Duration::from_secs(30));
@@ -142,7 +166,7 @@ mod duplicates {
             ERRORS,
             "`held()` is `None` if the caller holds only a guard",
         );
-        assert_documented(ORDERS, "`held()` does not detect a lock in a spawned task");
+        assert_documented(ERRORS, "It is also `None` for a lock in a spawned task");
     }
 
     mod control {

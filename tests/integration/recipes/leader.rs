@@ -2,7 +2,8 @@ use lock_runtime::redis_lock;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-#[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX, on_lost = cancel)]
+#[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX,
+             on_lost = cancel, on_cancel = release)]
 async fn lead(node: &Node) -> anyhow::Result<()> {
     loop {
         timeout(Duration::from_secs(30), node.do_one_step()).await??;

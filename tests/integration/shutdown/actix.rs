@@ -1,10 +1,14 @@
+use actix_web::{App, HttpServer};
+use lock_runtime::LockManager;
+use std::{error::Error, net::TcpListener, time::Duration};
+
 async fn serve(listener: TcpListener, locks: LockManager) -> Result<(), Box<dyn Error>> {
     let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60));
     let signal = terminated();
     let stop = async move {
         signal.await;
         if let Err(unfinished) = locks.shutdown(Duration::from_secs(10)).await {
-            tracing::warn!("{unfinished}");
+            eprintln!("{unfinished}");
         }
     };
     let server = HttpServer::new(move || App::new().wrap(layer.clone()).configure(routes));

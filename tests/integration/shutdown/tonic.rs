@@ -1,3 +1,7 @@
+use lock_runtime::LockManager;
+use std::{error::Error, net::SocketAddr, time::Duration};
+use tonic::{service::Routes, transport::Server};
+
 async fn serve(address: SocketAddr, services: Routes, locks: LockManager) -> Result<(), Box<dyn Error>> {
     let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60)).grpc();
     let mut server = Server::builder().layer(layer);

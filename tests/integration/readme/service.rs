@@ -1,0 +1,189 @@
+//! Builds one service from the README's program and the manual's recipes, as a reader would.
+//!
+//! The code and the dependencies come from the pages. The files in `service/` are the reader's own
+//! part: the names that the recipes leave open, and the code that calls the recipes.
+
+use rustix::process::Signal;
+use tests::PATIENCE;
+
+use super::{ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, read};
+use crate::frameworks::{send, send_until_reset};
+
+/// Each recipe's module, a text that identifies its block, and the names that it leaves open.
+const RECIPES: [(&str, &str, &str); 18] = [
+    ("at_most_once", "fn nightly_report()", "build_report"),
+    ("best_effort", "fn refresh_locked", "refresh"),
+    ("blocking", "fn compact", "Index"),
+    ("cache", "fn fill", "Cache, render as build_report"),
+    ("cloud_tokens", "fn credentials", "Identity"),
+    ("consumer", "fn consume", "Message, Queue, ship"),
+    ("duplicates", "fn status_of_payment", "charge"),
+    ("fencing", "fn approve", "execute"),
+    ("leader", "fn run_node", "Node"),
+    ("middleware", "fn with_layers", ""),
+    ("migration", "fn migrate", "Database"),
+    ("rebuild", "fn request_rebuild", "Site"),
+    ("shards", "fn claim_shard", ""),
+    ("signals", "fn terminated", ""),
+    ("stale_locks", "fn clear_locks_of", ""),
+    ("streaming", "fn export", "read_rows"),
+    (
+        "takeover",
+        "fn nightly_report(day",
+        "build_day as build_report",
+    ),
+    ("transaction", "fn withdraw", "Pool, balance"),
+];
+
+const START_OF_MAIN: &str = "
+    let (mut queue, node) = (shop::Queue::default(), shop::Node::default());
+    tokio::spawn(callers::run_jobs(locks.clone()));
+    #[cfg(unix)]";
+
+/// Returns the lines that run the consumer and the leader beside the server.
+pub(super) fn end_of_main() -> String {
+    block_containing(&format!("{MANUAL}/recipes.md"), "axum::serve")
+}
+
+/// Returns the source of a module for each recipe. Only the visibility of its functions changes.
+fn recipe_modules() -> String {
+    let pages = ["errors", "orders", "recipes", "web-services"];
+    let pages = pages.map(|page| read(format!("{MANUAL}/{page}.md")));
+    let mut modules = Vec::new();
+    for (language, code) in pages.iter().flat_map(|page| blocks(page)) {
+        // `serve` is for the other web frameworks.
+        if language != "rust,ignore" || code.contains("fn serve") || code == end_of_main() {
+            continue;
+        }
+        let recipe = RECIPES.iter().find(|(_, text, _)| code.contains(text));
+        let (name, _, open) = recipe.unwrap_or_else(|| panic!("the service lacks:\n{code}"));
+        let code = code
+            .replace("\nasync fn ", "\npub async fn ")
+            .replace("\nfn ", "\npub fn ");
+        modules.push(format!("mod {name} {{\n{code}"));
+        if !open.is_empty() {
+            modules.push(format!("use crate::shop::{{{open}}};"));
+        }
+        modules.push("}".to_owned());
+    }
+    modules.join("\n")
+}
+
+async fn start() -> ReadmeService {
+    let more = block_containing(&format!("{MANUAL}/recipes.md"), "anyhow = ");
+    let shop = ExternalCrate::new("service", "2024", |dependencies| dependencies + &more);
+    for file in ["callers.rs", "shop.rs"] {
+        shop.write(
+            &format!("src/{file}"),
+            &read(format!("tests/integration/readme/service/{file}")),
+        );
+    }
+    let add_recipes = |program: String| {
+        let (start, _) = program.split_once("axum::serve").unwrap();
+        let start = start
+            .replace("Router::new()", "callers::routes(locks)")
+            .replace("#[cfg(unix)]", START_OF_MAIN);
+        let own = "mod callers; mod shop; use {consumer::consume, leader::run_node};";
+        [&start, &end_of_main(), "}", own, &recipe_modules()].join("\n")
+    };
+    ReadmeService::start_in(shop, add_recipes).await
+}
+
+fn count(service: &ReadmeService, text: &str) -> usize {
+    service
+        .process
+        .lines()
+        .iter()
+        .filter(|line| line.contains(text))
+        .count()
+}
+
+async fn assert_background_work_runs(service: &ReadmeService) {
+    assert_eq!(
+        service.process.wait_for_line("jobs: ").await,
+        "jobs: Ok(())"
+    );
+    for line in [
+        "not the leader: the first step failed",
+        "leading",
+        "order 1 may not have been shipped",
+        "returned 1",
+        "waiting for a message",
+    ] {
+        service.process.wait_for_line(line).await;
+    }
+    assert_eq!(count(service, "shipping 2"), 1);
+    assert_eq!(count(service, "acknowledged 2"), 2);
+}
+
+async fn assert_requests_work(service: &ReadmeService) {
+    let post = async |path: &str| send(service.address, "POST", path, "").await;
+    assert_eq!(post("/orders/7/pay").await.0, 200);
+    for (prefix, id) in [("alone", 1), ("locked", 2)] {
+        for (recipe, status, body) in [
+            ("payment", 200, ""),
+            ("payment", 200, ""),
+            ("withdrawal", 200, "70"),
+            ("withdrawal", 500, "UNIQUE constraint failed: requests.id"),
+            ("approval", 200, "()"),
+            ("report", 200, "\"report\""),
+            ("refresh", 200, "42"),
+            ("rebuild", 200, "()"),
+            ("export", 200, "row"),
+        ] {
+            let path = format!("/{prefix}/{recipe}/{id}");
+            assert_eq!(post(&path).await, (status, body.to_owned()), "{path}");
+        }
+    }
+    assert_eq!(post("/alone/payment/declined").await.0, 500);
+    service
+        .process
+        .wait_for_line("payment declined may be half done")
+        .await;
+    assert_eq!(count(service, "charged "), 2);
+}
+
+/// Sends `signal` during a message, and during a payment whose client has left.
+async fn assert_stops_cleanly(service: &ReadmeService, signal: Signal) {
+    let process = &service.process;
+    tokio::select! {
+        () = send_until_reset(service.address, "/alone/payment/slow") => {}
+        _ = process.wait_for_line("charging slow") => {}
+    }
+    process.write_line("deliver");
+    process.wait_for_line("shipping 3").await;
+    service.signal(signal);
+    service.wait_until_listening(false).await;
+    process.write_line("finish");
+
+    assert!(
+        process.wait(PATIENCE * 2).await.success(),
+        "{:#?}",
+        process.lines()
+    );
+    for line in ["terminated", "acknowledged 3", "charged slow"] {
+        process.wait_for_line(line).await;
+    }
+    assert_eq!(count(service, "shipping 4"), 0);
+    assert_eq!(count(service, "body_cancelled"), 0);
+    assert!(!service.server.exists("lock:leader").await);
+}
+
+#[tokio::test]
+async fn recipes_work_together_outside_the_workspace() {
+    let mut service = start().await;
+    for signal in [Signal::TERM, Signal::INT] {
+        assert_background_work_runs(&service).await;
+        assert_requests_work(&service).await;
+        assert_stops_cleanly(&service, signal).await;
+        service.restart().await;
+    }
+
+    service.process.write_line("disconnect");
+    service
+        .process
+        .wait_for_line("not consuming: the broker has gone")
+        .await;
+    service.signal(Signal::TERM);
+    assert_eq!(service.process.wait(PATIENCE).await.code(), Some(1));
+}

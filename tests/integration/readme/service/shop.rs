@@ -1,0 +1,217 @@
+//! The names that the recipes leave open. They print their progress, and wait for the test on
+//! standard input.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, ensure};
+use rusqlite::Connection;
+use tokio::time::sleep;
+
+/// Long enough that a process which exits without waiting cuts the step off.
+const STEP: Duration = Duration::from_millis(100);
+/// The order that is being shipped when the signal arrives.
+const LAST_ORDER: u64 = 3;
+static HAS_CONSUMER_FINISHED: AtomicBool = AtomicBool::new(false);
+
+async fn next_line() -> Result<String> {
+    Ok(tokio::task::spawn_blocking(|| std::io::stdin().lines().next().unwrap()).await??)
+}
+
+pub async fn charge(request_id: &str) -> Result<()> {
+    println!("charging {request_id}");
+    ensure!(request_id != "declined", "the card was declined");
+    if request_id == "slow" {
+        while !HAS_CONSUMER_FINISHED.load(Ordering::SeqCst) {
+            sleep(STEP).await;
+        }
+        sleep(STEP).await;
+    }
+    println!("charged {request_id}");
+    Ok(())
+}
+
+pub async fn ship(order_id: u64) -> Result<()> {
+    println!("shipping {order_id}");
+    ensure!(order_id != 1, "the carrier is closed");
+    if order_id == LAST_ORDER {
+        next_line().await?;
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+pub struct Queue {
+    delivered: usize,
+}
+
+impl Queue {
+    pub async fn receive(&mut self) -> Result<Message> {
+        let Some(&order_id) = [1, 2, 2, LAST_ORDER, 4].get(self.delivered) else {
+            return std::future::pending().await;
+        };
+        if order_id == LAST_ORDER {
+            println!("waiting for a message");
+            ensure!(next_line().await? == "deliver", "the broker has gone");
+        }
+        self.delivered += 1;
+        Ok(Message { order_id })
+    }
+}
+
+pub struct Message {
+    pub order_id: u64,
+}
+
+impl Message {
+    pub async fn acknowledge(self) -> Result<()> {
+        sleep(STEP).await;
+        println!("acknowledged {}", self.order_id);
+        HAS_CONSUMER_FINISHED.store(self.order_id >= LAST_ORDER, Ordering::SeqCst);
+        Ok(())
+    }
+
+    pub async fn redeliver_later(self) -> Result<()> {
+        println!("returned {}", self.order_id);
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+pub struct Node {
+    has_failed: AtomicBool,
+}
+
+impl Node {
+    pub async fn do_one_step(&self) -> Result<()> {
+        ensure!(
+            self.has_failed.swap(true, Ordering::SeqCst),
+            "the first step failed"
+        );
+        println!("leading");
+        sleep(Duration::from_secs(5)).await;
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+pub struct Pool(Arc<Mutex<Connection>>);
+
+impl Pool {
+    pub fn create() -> Self {
+        let db = Connection::open_in_memory().unwrap();
+        let schema = "CREATE TABLE requests (id TEXT PRIMARY KEY);
+                      CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER);
+                      INSERT INTO accounts VALUES (1, 100), (2, 100)";
+        db.execute_batch(schema).unwrap();
+        Self(Arc::new(db.into()))
+    }
+
+    pub fn get(&self) -> Result<MutexGuard<'_, Connection>> {
+        Ok(self.0.lock().unwrap())
+    }
+}
+
+pub fn balance(db: &Connection, id: i64) -> rusqlite::Result<i64> {
+    db.query_row("SELECT balance FROM accounts WHERE id = ?1", [id], |row| {
+        row.get(0)
+    })
+}
+
+// The remaining names always succeed. Other tests inject faults into their recipes.
+
+pub async fn build_report() -> Result<()> {
+    Ok(())
+}
+
+pub async fn build_day(_day: &str) -> Result<()> {
+    Ok(())
+}
+
+pub async fn render(_id: u64) -> Result<String> {
+    Ok("report".to_owned())
+}
+
+pub async fn refresh(_id: u64) -> Result<u64> {
+    Ok(42)
+}
+
+pub async fn execute(_sql: &str, _fence: Option<u64>, _id: u64) -> Result<u64> {
+    Ok(1)
+}
+
+pub fn read_rows(_id: u64) -> impl futures_util::Stream<Item = &'static str> {
+    futures_util::stream::iter(["row"])
+}
+
+pub struct Cache;
+
+impl Cache {
+    pub async fn get(&self, _id: u64) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    pub async fn set(&self, _id: u64, _report: &str) -> Result<()> {
+        Ok(())
+    }
+}
+
+pub struct Database;
+
+impl Database {
+    pub async fn apply_migrations(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+pub struct Index;
+
+impl Index {
+    pub fn compact(&self) {}
+}
+
+pub struct Site {
+    pub id: u64,
+}
+
+impl Site {
+    pub async fn increment_version(&self) -> Result<u64> {
+        Ok(1)
+    }
+
+    pub async fn version(&self) -> Result<u64> {
+        Ok(1)
+    }
+
+    pub async fn built_version(&self) -> Result<u64> {
+        Ok(0)
+    }
+
+    pub async fn rebuild(&self) -> Result<()> {
+        Ok(())
+    }
+
+    pub async fn set_built_version(&self, _version: u64) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+pub struct Identity {
+    pub user: &'static str,
+}
+
+pub struct Token {
+    pub secret: &'static str,
+    pub expires_at: SystemTime,
+}
+
+impl Identity {
+    pub async fn fetch_token(&self) -> std::io::Result<Token> {
+        Ok(Token {
+            secret: "token",
+            expires_at: SystemTime::now(),
+        })
+    }
+}
