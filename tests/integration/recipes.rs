@@ -213,6 +213,7 @@ mod first_free {
     async fn shard_stays_claimed_beyond_the_ttl() {
         let locks = LockManager::in_memory();
         let (_, guard) = claim_shard(&locks, 1).await.unwrap();
+        locks.faults().unwrap().slow_down(Duration::from_millis(10));
         let rival = tokio::time::timeout(Duration::from_secs(100), claim_shard(&locks, 1));
         assert!(rival.await.is_err(), "two processes have the shard");
         assert!(!guard.is_lost());

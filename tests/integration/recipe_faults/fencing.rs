@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use rusqlite::Connection;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 include!("../recipes/fencing.rs");
 
@@ -41,19 +41,19 @@ fn cancel_order(fence: i64) -> bool {
 #[tokio::test(start_paused = true)]
 async fn only_the_latest_holder_writes() {
     let (before_the_claim, after_the_claim) = (LATENCY / 2, LATENCY * 3 / 2);
-    for (delay, fence, rival_wins) in [
-        (before_the_claim, i64::MAX, true),
-        (after_the_claim, i64::MAX, true),
-        (after_the_claim, 0, false),
+    for (delay, fence, rival_wins, statements) in [
+        (before_the_claim, i64::MAX, true, 1),
+        (after_the_claim, i64::MAX, true, 2),
+        (after_the_claim, 0, false, 2),
     ] {
         create_order();
         let rival = async {
             sleep(delay).await;
             assert_eq!(cancel_order(fence), rival_wins);
-            assert_ne!(state(), "approved", "the recipe wrote without a claim");
         };
-        let locks = LockManager::in_memory();
+        let (locks, start) = (LockManager::in_memory(), Instant::now());
         let (result, ()) = tokio::join!(locks.scope(approve(7)), rival);
+        assert_eq!(start.elapsed(), LATENCY * statements);
         assert_eq!(result.is_err(), rival_wins);
         assert_eq!(state(), if rival_wins { "cancelled" } else { "approved" });
     }
