@@ -57,6 +57,7 @@ async fn run_node(locks: &LockManager, shutdown: impl Future) -> Result<(), Lock
 }
 
 /// Works until a step hangs. Without the timeout, a hung leader would renew its lease forever.
+/// A step must be async, because the timeout does not stop `spawn_blocking`.
 async fn lead() {
     while timeout(Duration::from_secs(30), do_one_step())
         .await

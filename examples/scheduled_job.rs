@@ -16,38 +16,30 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lock_runtime::{LockError, redis_lock};
+use lock_runtime::{LockError, redis_lock, skip};
 
 #[path = "support/scheduled_job.rs"]
 mod scenario;
 
 /// `hold_at_least` must be longer than the clock skew and shorter than the interval. An hourly job
 /// could use `ttl = "10m", hold_at_least = "1m"`.
-#[redis_lock(key = "job:report", ttl = "10s", hold_at_least = "600ms")]
-async fn report() -> Result<(), LockError> {
+///
+/// Returns whether this host ran the job: `skip` returns `Ok(false)` if another host has started it.
+#[redis_lock(key = "job:report", ttl = "10s", hold_at_least = "600ms", or_else = skip)]
+async fn report() -> Result<bool, LockError> {
     build_report().await;
-    Ok(())
+    Ok(true)
 }
 
 /// Holds the lock only while the job runs, for comparison.
-#[redis_lock(key = "job:report-without-hold", ttl = "10s")]
-async fn report_without_hold() -> Result<(), LockError> {
+#[redis_lock(key = "job:report-without-hold", ttl = "10s", or_else = skip)]
+async fn report_without_hold() -> Result<bool, LockError> {
     build_report().await;
-    Ok(())
+    Ok(true)
 }
 
 async fn build_report() {
     tokio::time::sleep(Duration::from_millis(30)).await;
-}
-
-/// Returns whether this host ran the job. A busy lock is expected: another host has started it.
-/// If `held()` is `Some`, the error comes from a lock inside the job instead.
-fn ran_here(result: Result<(), LockError>) -> Result<bool, LockError> {
-    match result {
-        Ok(()) => Ok(true),
-        Err(error) if error.is_busy() && error.held().is_none() => Ok(false),
-        Err(error) => Err(error),
-    }
 }
 
 fn main() -> ExitCode {

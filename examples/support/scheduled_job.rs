@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use lock_runtime::{LockManager, set_global_manager};
 use support::{Process, Result, Server, check, out};
 
-use crate::{ran_here, report, report_without_hold};
+use crate::{report, report_without_hold};
 
 const HOSTS: usize = 2;
 const INTERVALS: usize = 4;
@@ -40,11 +40,7 @@ async fn host(index: usize, start_ms: i64, prefix: &str) -> Result {
         .await;
         let delay_ms = now_ms()? - due;
         let (with_hold, without_hold) = tokio::join!(report(), report_without_hold());
-        out(format!(
-            "{} {} {delay_ms}",
-            ran_here(with_hold)?,
-            ran_here(without_hold)?
-        ));
+        out(format!("{} {} {delay_ms}", with_hold?, without_hold?));
     }
     Ok(locks.shutdown(Duration::from_secs(5)).await?)
 }
