@@ -239,7 +239,10 @@ mod panicking_connection {
                 .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                     left.checked_sub(1)
                 });
-            assert!(left.is_err(), "the connection panics");
+            if left.is_ok() {
+                // Skips the panic hook, whose backtrace can take longer than a short lease.
+                std::panic::resume_unwind(Box::new("the connection panics"));
+            }
         }
     }
 
