@@ -5,7 +5,7 @@ use super::*;
 use crate::api::manager::LockManager;
 use crate::backend::memory::MemoryBackend;
 use crate::lock::guard::LockGuard;
-use crate::lock::tests::{MS, Refusing, Scripted, TTL};
+use crate::lock::tests::{MS, ROUND_TRIP, Refusing, Reply, Scripted, TTL, remaining_after};
 use crate::types::error::LockErrorKind;
 
 /// Guarantee 5.
@@ -158,4 +158,108 @@ async fn extension_fails_if_its_reply_arrives_after_the_deadline() {
     let error = guard.extend(ttl).await.unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Lost);
     assert!(error.to_string().contains("local deadline"), "{error}");
+}
+
+/// Guarantee 1.
+#[tokio::test(start_paused = true)]
+async fn extension_lasts_its_own_ttl_from_before_its_request() {
+    for ttl in [TTL / 2, TTL * 2] {
+        let lease = Scripted::start(&[]).1.granted(TTL);
+        sleep(TTL * 3 / 4).await;
+        lease.extend(ttl).await.unwrap();
+        assert_eq!(lease.remaining(), remaining_after(ttl, ROUND_TRIP));
+    }
+}
+
+/// Guarantee 4: the key still exists, but the holder may have seen the loss.
+#[tokio::test(start_paused = true)]
+async fn lease_is_not_extended_after_its_deadline() {
+    let lease = Scripted::start(&[]).1.granted(TTL);
+    sleep(lease.remaining()).await;
+    let error = lease.extend(TTL).await.unwrap_err();
+    assert!(error.kind() == LockErrorKind::Lost && lease.is_lost());
+}
+
+/// Guarantee 3: the first copy can still arrive after the release.
+#[tokio::test(start_paused = true)]
+async fn resent_extension_can_outlive_the_retention() {
+    let lease = Scripted::start(&[Reply::GrantedAgain]).1.granted(TTL);
+    lease.retention().add_nested(lease.now() + TTL);
+    lease.extend(TTL * 2).await.unwrap();
+    assert!(lease.may_outlive_retention());
+}
+
+/// Guarantee 1, guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn failed_check_or_extension_leaves_the_deadline_unchanged() {
+    let lease = Arc::<Refusing>::default().lease(TTL);
+    let began = Instant::now();
+    lease.check().await;
+    assert!(lease.extend(TTL * 2).await.unwrap_err().is_unavailable());
+    assert_eq!(lease.remaining(), remaining_after(TTL, began.elapsed()));
+}
+
+/// Guarantee 1, guarantee 12.
+#[tokio::test(start_paused = true)]
+async fn lease_in_memory_ends_just_before_its_key() {
+    for (path, ttl) in [
+        ("extended", TTL * 2),
+        ("shortened", TTL),
+        ("nested", TTL * 3 / 2),
+        ("renewed", TTL),
+    ] {
+        let locks = LockManager::in_memory();
+        let body = async |lease: &Lease| {
+            let nested = locks.lock("order:1", ttl);
+            match path {
+                "extended" => lease.extend(ttl).await,
+                "shortened" => lease.extend(ttl / 2).await,
+                "nested" => nested.run_with_lease(async |_| ()).await,
+                _ => {
+                    nested
+                        .renew()
+                        .run_with_lease(async |_| sleep(ttl * 2).await)
+                        .await
+                }
+            }
+            .unwrap();
+            assert_eq!(
+                lease.remaining(),
+                remaining_after(ttl, Duration::ZERO),
+                "{path}"
+            );
+            let backend = &lease.held().unwrap().manager.backend;
+            let mut keys = backend.read_keys(&[lease.key().into()]).await.unwrap();
+            assert_eq!(
+                keys.remove(0).unwrap().unwrap().expires_in,
+                Some(ttl),
+                "{path}"
+            );
+        };
+        locks
+            .lock("order:1", TTL)
+            .run_with_lease(body)
+            .await
+            .unwrap();
+    }
+}
+
+/// Guarantee 1.
+#[tokio::test(start_paused = true)]
+async fn nested_call_does_not_join_a_lease_that_lacks_one_of_its_keys() {
+    let locks = LockManager::in_memory();
+    let nested = locks
+        .lock_all(["a", "b"], TTL)
+        .run(async { Ok::<_, LockError>(()) });
+    let error = locks.lock("a", TTL).run(nested).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::Reentrant);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fencing_counter_lasts_at_least_as_long_as_its_lock() {
+    let locks = LockManager::builder().fence_expiry(TTL).build_in_memory();
+    for (ttl, expiry) in [(TTL / 2, TTL), (TTL * 2, TTL * 2)] {
+        let guard = locks.lock("order:1", ttl).fenced().await.unwrap();
+        assert_eq!(guard.lease().target.fence, Some(expiry));
+    }
 }

@@ -4,7 +4,7 @@ use tokio::time::{advance, sleep};
 
 use super::*;
 use crate::backend::tests::RESPONSE_TIMEOUT;
-use crate::lock::tests::{Refusing, TTL};
+use crate::lock::tests::{MS, ROUND_TRIP, Refusing, Reply, Scripted, TTL, remaining_after};
 use crate::types::clock::tests::ONE_CLOCK;
 use crate::types::error::StoreErrorKind;
 
@@ -122,4 +122,32 @@ async fn a_lease_is_not_renewed_at_the_end_of_max_hold() {
     renew(Arc::clone(&lease.manager), batch).await;
     assert!(!lease.is_renewed() && lease.is_past_max_hold() && !lease.is_lost());
     assert_eq!(server.requests(), 0);
+}
+
+/// Guarantee 1, guarantee 4, guarantee 14.
+#[tokio::test(start_paused = true)]
+async fn each_lease_of_a_batch_gets_its_own_reply_and_ttl() {
+    let replies = [Reply::Granted, Reply::Gone, Reply::Granted, Reply::Timeout];
+    let (_, manager) = Scripted::start(&replies);
+    let ttls = [0, 1, 2, 3].map(|index| TTL + MS * 300 * index);
+    let leases = ttls.map(|ttl| manager.granted(ttl));
+    let _renewals = leases
+        .each_ref()
+        .map(|lease| Renewal::start(lease, RenewPolicy::default()));
+    advance(TTL / 2).await;
+    let sent = leases[0].now();
+    let batch = manager.renewal_schedule.next(sent).ok().unwrap();
+    assert_eq!(batch.leases.len(), leases.len());
+    renew(manager, batch).await;
+    assert_eq!(
+        leases.each_ref().map(|lease| lease.remaining()),
+        [
+            remaining_after(ttls[0], ROUND_TRIP),
+            Duration::ZERO,
+            remaining_after(ttls[2], ROUND_TRIP),
+            remaining_after(ttls[3], TTL / 2 + ROUND_TRIP),
+        ]
+    );
+    // The renewal without a reply may have extended its key.
+    assert_eq!(leases[3].expired_by().instant(), sent.instant() + ttls[3]);
 }

@@ -6,7 +6,10 @@
 //! - [`UnixServer`] does the same for tests in which a paused clock advances.
 //! - [`Scripted`] replies step by step. No timeout occurs unless a step advances the clock.
 
+mod batches;
+mod in_doubt;
 mod replay;
+mod replicas;
 mod retries;
 
 use std::future::ready;
@@ -345,6 +348,18 @@ pub(crate) fn one_server(port: u16) -> Router {
     .into()
 }
 
+fn with_replicas(port: u16, replicas: u32) -> Router {
+    let settings = ConnectSettings {
+        connect_timeout: TIMEOUT,
+        response_timeout: TIMEOUT,
+        replicas,
+        replicas_within: PATIENCE,
+        ..ConnectSettings::default()
+    };
+    let options = Arc::new(ConnectConfig::new(local_info(), settings));
+    Node::new(&Endpoint::At(local(port)), &options, Expected::Standalone).into()
+}
+
 pub(crate) fn one_node(port: u16) -> Router {
     Cluster::new(vec![local(port)], patient_dial()).into()
 }
@@ -520,21 +535,7 @@ async fn scan_is_retried_after_a_disconnect_but_not_a_rejection() {
 async fn disconnect_is_not_reported_as_lacking_wait() {
     let port =
         listen(|command, _| ready((!command.starts_with("WAIT")).then(|| "+OK".to_owned()))).await;
-    let connect_timeout = TIMEOUT;
-    let response_timeout = TIMEOUT;
-    let settings = ConnectSettings {
-        connect_timeout,
-        response_timeout,
-        replicas: 1,
-        replicas_within: PATIENCE,
-        ..ConnectSettings::default()
-    };
-    let options = Arc::new(ConnectConfig::new(local_info(), settings));
-    let router = Router::from(Node::new(
-        &Endpoint::At(local(port)),
-        &options,
-        Expected::Standalone,
-    ));
+    let router = with_replicas(port, 1);
     let error = router
         .connect_all(Deadline::start(PATIENCE))
         .await

@@ -1,0 +1,52 @@
+//! Guarantee 11: a grant or an extension counts only if enough replicas acknowledge it.
+
+use super::*;
+use crate::backend::redis::client::connection::replicas::CONNECTIONS;
+
+/// Returns a backend that needs two replicas. Its server accepts every write, and gives this reply
+/// to `WAIT`, or closes the connection.
+async fn replicated(acknowledgement: Option<&'static str>) -> RedisBackend {
+    let port = listen(move |command, _| {
+        let reply = match command.split(' ').collect::<Vec<_>>()[..] {
+            ["WAIT", "2", _] => acknowledgement,
+            ["EVALSHA", _, _, "new", ..] => Some("*2\r\n:0\r\n:0"),
+            ["SET", ..] => Some("+OK"),
+            _ => Some(":1"),
+        };
+        ready(reply.map(str::to_owned))
+    });
+    RedisBackend::new(with_replicas(port.await, 2), Arc::default(), TIMEOUT)
+}
+
+#[tokio::test]
+async fn every_write_needs_all_of_its_replicas() {
+    for (reply, counts) in [
+        (Some(":3"), true),
+        (Some(":2"), true),
+        (Some(":1"), false),
+        (Some(":-1"), false),
+        (Some("+OK"), false),
+        (Some("-UNBLOCKED demoted"), false),
+        (None, false),
+    ] {
+        let backend = replicated(reply).await;
+        let (new, held) = (target("new"), target("held"));
+        for _ in 0..CONNECTIONS {
+            for names_holder in [false, true] {
+                let options = AcquireOptions {
+                    names_holder,
+                    ..AcquireOptions::default()
+                };
+                let granted = backend.acquire(&new, options, &InDoubt::default()).await;
+                assert_eq!(granted.is_ok(), counts, "{reply:?}, script: {names_holder}");
+            }
+            let in_doubt = InDoubt::default();
+            let extended = backend.extend(&held, TIMEOUT, &in_doubt).await;
+            assert_eq!(extended.ok(), counts.then_some(true), "{reply:?}");
+            assert_eq!(in_doubt.is_empty(), counts, "{reply:?}");
+        }
+        for renewed in backend.extend_all(&[&held; 3], TIMEOUT).await.answers {
+            assert_eq!(renewed.ok(), counts.then_some(true), "{reply:?}");
+        }
+    }
+}
