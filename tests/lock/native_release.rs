@@ -129,3 +129,25 @@ async fn dropped_guard_is_released() {
         .await;
     }
 }
+
+/// The first release has deleted the key, so the lock was held until the end.
+#[tokio::test]
+async fn resent_release_reports_no_loss_if_a_reader_has_acquired_the_key() {
+    let (server, proxy, locks) = start().await;
+    let other_process = patient().connect(&server.url()).await.unwrap();
+    let commands = settled_commands(&server, &proxy, &locks).await;
+    let guard = acquire_order(&locks).await;
+    proxy.next(&commands[1], Fault::HoldReply);
+    let read = async {
+        eventually("the key is deleted", PATIENCE, async || {
+            !server.exists(KEY).await
+        })
+        .await;
+        let reader = other_process.lock("order:1", TTL).shared().await.unwrap();
+        proxy.cut();
+        reader
+    };
+    let (outcome, reader) = tokio::join!(guard.release(), read);
+    assert_eq!(outcome, ReleaseOutcome::Unknown);
+    assert_eq!(reader.release().await, ReleaseOutcome::Released);
+}

@@ -5,6 +5,7 @@ use crate::backend::Settled;
 
 /// Leaves its request in doubt, on a connection that stays open.
 const PROXY_TIMEOUT: Step = Replies("-ERR proxy timeout");
+const WRONG_TYPE_IN_SCRIPT: Step = Replies("-WRONGTYPE no string script: on @user_script:1.");
 const NOT_HELD: Step = Replies(":0");
 const NO_KEY: Step = Replies("$-1");
 const OTHER_HOLDER: Step = Replies("*2\r\n:5\r\n$5\r\nother");
@@ -60,6 +61,9 @@ async fn handoff_grants_the_lock_only_if_redis_confirms_it() {
         (&[WRONG_TYPE], "HeldByOther", false),
         (&[Disconnects, NOT_HELD, NO_KEY], "Unclear", false),
         (&[Disconnects, NOT_HELD, OTHER_HOLDER], "Unclear", false),
+        (&[Disconnects, WRONG_TYPE], "Unclear", false),
+        (&[WRONG_TYPE_IN_SCRIPT], "HeldByOther", false),
+        (&[Disconnects, WRONG_TYPE_IN_SCRIPT], "Unclear", false),
         // A hand-off that fails is followed by a release.
         (&[FORBIDS, Replies(":1")], "Done", false),
         (&[FORBIDS, NOT_HELD, NO_KEY], "Expired", false),
