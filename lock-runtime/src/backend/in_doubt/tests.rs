@@ -82,6 +82,7 @@ fn the_late_reply_to_a_handoff_passes_to_the_release_of_the_holder() {
         2,
         "the next caller still needs a cleanup"
     );
+    next.late_release.keep_reply("a later acquisition");
     assert!(!next.late_release.has_reply());
 
     let releases = holder.releases();

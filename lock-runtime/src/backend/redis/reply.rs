@@ -276,4 +276,36 @@ mod tests {
             Some(1)
         );
     }
+
+    /// Guarantee 4: a late reply may belong to a release or to a hand-off.
+    #[test]
+    fn late_reply_counts_as_released_only_if_every_key_was_held() {
+        let array =
+            |numbers: &[i64]| Value::Array(numbers.iter().copied().map(Value::Int).collect());
+        for (keys, reply, is_released) in [
+            (1, Value::Int(1), true),
+            (1, Value::Int(0), false),
+            (1, Value::Int(WAITED), false),
+            (1, array(&[]), true),
+            (1, array(&[1]), false),
+            (1, array(&[0, 0]), true),
+            (1, array(&[1, 500]), true),
+            (2, array(&[1, 2]), false),
+        ] {
+            let mut target = crate::backend::redis::tests::target("a");
+            target.keys.resize(keys, "b".into());
+            let lost = parse_release(&release_of_handoff(&target, reply.clone()));
+            assert_eq!(lost.unwrap().is_none(), is_released, "{reply:?}");
+        }
+    }
+
+    /// Guarantee 1.
+    #[test]
+    fn unexpected_reply_neither_grants_nor_extends_a_lease() {
+        for reply in ["+QUEUED", ":2", ":-1", "*0", "*1\r\n:0", "*2\r\n:-1\r\n:0"] {
+            let value = redis::parse_redis_value(format!("{reply}\r\n").as_bytes()).unwrap();
+            assert!(parse_attempt(&value, None).is_err(), "{reply}");
+            assert_ne!(parse_held(Ok(value)).ok(), Some(true), "{reply}");
+        }
+    }
 }

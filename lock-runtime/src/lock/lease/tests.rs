@@ -246,13 +246,21 @@ async fn lease_in_memory_ends_just_before_its_key() {
 
 /// Guarantee 1.
 #[tokio::test(start_paused = true)]
-async fn nested_call_does_not_join_a_lease_that_lacks_one_of_its_keys() {
+async fn nested_call_does_not_join_a_lease_that_gives_it_less() {
     let locks = LockManager::in_memory();
-    let nested = locks
-        .lock_all(["a", "b"], TTL)
-        .run(async { Ok::<_, LockError>(()) });
-    let error = locks.lock("a", TTL).run(nested).await.unwrap_err();
-    assert_eq!(error.kind(), LockErrorKind::Reentrant);
+    let lock = || locks.lock("a", TTL);
+    for (outer, nested) in [
+        (lock(), locks.lock_all(["a", "b"], TTL)),
+        (lock(), lock().fenced()),
+        (lock().shared(), lock()),
+        (lock().permits(2), lock()),
+    ] {
+        let nested = nested.run(async { Ok::<_, LockError>(()) });
+        assert_eq!(
+            outer.run(nested).await.unwrap_err().kind(),
+            LockErrorKind::Reentrant
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -98,7 +98,8 @@ async fn renewals_on_a_user_supplied_connection_get_their_own_replies() {
     ] {
         let connection = External::new(ByName { is_cluster });
         let backend = RedisBackend::new(connection, Arc::default(), TIMEOUT);
-        let (renewed, _) = renew(&backend, &["lost", "held", last]).await;
+        let (renewed, may_arrive_late) = renew(&backend, &["lost", "held", last]).await;
         assert_eq!(renewed, expected, "{last}, Cluster: {is_cluster}");
+        assert!(may_arrive_late || renewed != [None; 3]);
     }
 }

@@ -8,6 +8,7 @@
 
 mod batches;
 mod in_doubt;
+mod releases;
 mod replay;
 mod replicas;
 mod retries;
@@ -228,6 +229,7 @@ type Received = (String, Sender<&'static str>);
 pub(crate) struct Scripted {
     requests: UnboundedReceiver<Received>,
     last_command: String,
+    last_argument: String,
 }
 
 impl Scripted {
@@ -245,6 +247,7 @@ impl Scripted {
         let mut server = Self {
             requests,
             last_command: String::new(),
+            last_argument: String::new(),
         };
         server
             .plays(&[Replies(":1")], backend.check(&target("a")))
@@ -261,9 +264,9 @@ impl Scripted {
             {
                 ":1"
             }
-            Some((name @ ("SET" | "EVAL" | "EVALSHA" | "SCAN"), _)) => {
+            Some(("SET" | "EVAL" | "EVALSHA" | "SCAN", _)) => {
                 let (sender, reply) = channel();
-                test.send((name.to_owned(), sender)).ok()?;
+                test.send((command, sender)).ok()?;
                 reply.await.ok()?
             }
             Some(("CLUSTER", "SLOTS")) => "*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n+127.0.0.1\r\n:PORT",
@@ -305,7 +308,9 @@ impl Scripted {
             .await
             .expect("the call hangs")
             .unwrap();
-        self.last_command = command;
+        let mut words = command.split(' ').map(str::to_owned);
+        self.last_command = words.next().unwrap();
+        self.last_argument = words.next_back().unwrap();
         answer
     }
 }
@@ -562,4 +567,11 @@ async fn fencing_token_is_returned_only_if_counted() {
             "{step:?}"
         );
     }
+}
+
+/// Guarantee 1: the leases of a remote backend count the time that the machine is suspended.
+#[tokio::test]
+async fn redis_is_remote() {
+    let backend = RedisBackend::new(one_server(0), Arc::default(), TIMEOUT);
+    assert!(backend.capabilities().is_remote);
 }
