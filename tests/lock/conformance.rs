@@ -1,5 +1,7 @@
 //! The conformance suite: locks behave the same on every backend and topology.
 
+mod leases;
+
 use std::any::Any;
 use std::future::ready;
 use std::time::Duration;
