@@ -1,5 +1,4 @@
-//! Guarantee 3: drops annotated functions at every suspension point. The tests are small and in
-//! memory, so Miri can run them.
+//! Guarantee 3: drops annotated functions at every suspension point.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -10,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::{LockError, LockErrorKind, LockManager, redis_lock};
 
-/// A longer lease has more suspension points, and Miri needs seconds for each.
+/// A longer lease has more suspension points, and each one is a separate run.
 const TTL: Duration = Duration::from_millis(500);
 const STEP: Duration = Duration::from_millis(10);
 
