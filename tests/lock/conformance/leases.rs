@@ -7,7 +7,7 @@
 //! - A write counts only if the replicas or a majority have it (guarantee 11).
 //!
 //! [`paths`] leads a caller along each path, and [`scene`] checks the rules. The checks compare the
-//! order of events, so they need no allowance for a busy machine.
+//! order of events, so a busy machine affects only the renewals, which have a real lease to keep.
 
 mod paths;
 mod scene;

@@ -90,3 +90,53 @@ fn unsupported_background_release_reports_unsent() {
     );
     assert!(matches!(outcome.try_recv(), Ok(BackgroundOutcome::Unsent)));
 }
+
+/// Guarantee 1.
+#[tokio::test(start_paused = true)]
+async fn extension_reaches_every_key() {
+    let locks = LockManager::in_memory();
+    let guard = locks.lock_all(["a", "b"], TTL).await.unwrap();
+    guard.extend(TTL * 3).await.unwrap();
+    tokio::time::advance(TTL * 2).await;
+    for key in ["a", "b"] {
+        assert!(locks.inspect(key).await.unwrap().is_some(), "{key}");
+    }
+}
+
+/// Guarantee 1, guarantee 4.
+#[tokio::test(start_paused = true)]
+async fn lease_is_lost_with_any_of_its_keys() {
+    for lost in ["a", "b"] {
+        let store = MemoryBackend::default();
+        let mut both = target("a", "token", Mode::Exclusive);
+        both.keys.push("b".into());
+        store.table().take(&both, Instant::now()).unwrap();
+        store.put(&lost.into(), "other", TTL);
+        assert!(!store.check(&both).await.unwrap().held, "{lost}");
+        assert!(!store.extend_target(&both, TTL), "{lost}");
+        assert!(
+            !store.set_renewal(&both, Some(RenewPolicy::default())),
+            "{lost}"
+        );
+    }
+}
+
+/// Guarantee 2.
+#[tokio::test(start_paused = true)]
+async fn reader_changes_only_its_own_hold() {
+    let (store, now) = (MemoryBackend::default(), Instant::now());
+    let readers = ["first", "second"].map(|token| target("key", token, Mode::Shared));
+    for reader in &readers {
+        store.table().take(reader, now).unwrap();
+    }
+    let left = |index: usize| {
+        store.table().get("key", now).unwrap().holds[index]
+            .1
+            .expires
+            - now
+    };
+    assert!(store.extend_target(&readers[1], TTL * 2));
+    assert_eq!([0, 1].map(left), [TTL, TTL * 2]);
+    store.release_target(&readers[1], TTL / 2);
+    assert_eq!([0, 1].map(left), [TTL, TTL / 2]);
+}

@@ -254,6 +254,7 @@ async fn nested_call_does_not_join_a_lease_that_gives_it_less() {
         (lock(), lock().fenced()),
         (lock().shared(), lock()),
         (lock().permits(2), lock()),
+        (lock().permits(5), lock().permits(2)),
     ] {
         let nested = nested.run(async { Ok::<_, LockError>(()) });
         assert_eq!(
@@ -269,5 +270,20 @@ async fn fencing_counter_lasts_at_least_as_long_as_its_lock() {
     for (ttl, expiry) in [(TTL / 2, TTL), (TTL * 2, TTL * 2)] {
         let guard = locks.lock("order:1", ttl).fenced().await.unwrap();
         assert_eq!(guard.lease().target.fence, Some(expiry));
+    }
+}
+
+/// Guarantee 12.
+#[tokio::test(start_paused = true)]
+async fn nested_call_starts_with_its_whole_ttl_despite_renewal() {
+    let locks = LockManager::in_memory();
+    let lock = |ttl| locks.lock("a", ttl);
+    for (outer, nested) in [
+        (lock(TTL).renew(), lock(TTL * 2)),
+        (lock(TTL), lock(TTL * 2).renew()),
+    ] {
+        let nested = nested.run_with_lease(async |lease| lease.remaining());
+        let remaining = outer.run(nested).await.unwrap();
+        assert_eq!(remaining, remaining_after(TTL * 2, Duration::ZERO));
     }
 }

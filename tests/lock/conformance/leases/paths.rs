@@ -218,7 +218,11 @@ pub(super) async fn renewed(scene: &Scene<'_>) {
         scene.assert_key_is_unchanged().await;
     } else {
         // A renewal is sent at most twice, so a third request shows that its result is recorded.
-        has_sent(scene, scene.requests().len() + 3).await;
+        let third = scene.requests().len() + 3;
+        eventually("the renewal has failed", PATIENCE, async || {
+            scene.requests().len() >= third || guard.is_lost()
+        })
+        .await;
         assert!(!is_renewed() || guard.is_lost());
     }
 }

@@ -29,8 +29,11 @@ pub(super) struct Scene<'a> {
     pub(super) servers: &'a [RedisServer],
     pub(super) proxies: Vec<Proxy>,
     /// The keys that [`Scene::apply_condition`] has written, by server.
-    foreign: RefCell<Vec<Option<(Vec<u8>, Bounds)>>>,
+    foreign: RefCell<Vec<Option<StoredKey>>>,
 }
+
+/// The value of a key and its expiry.
+type StoredKey = (Vec<u8>, Bounds);
 
 impl<'a> Scene<'a> {
     pub(super) async fn start(

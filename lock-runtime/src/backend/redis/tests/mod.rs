@@ -269,6 +269,7 @@ impl Scripted {
                 test.send((command, sender)).ok()?;
                 reply.await.ok()?
             }
+            Some(("WAIT", _)) => ":0",
             Some(("CLUSTER", "SLOTS")) => "*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n+127.0.0.1\r\n:PORT",
             _ => "+OK",
         };

@@ -70,6 +70,7 @@ async fn retention_is_sent_and_logged_on_every_path() {
         assert_retains(&server, began, path);
         let retained_until = replayed(&backend, &target).retained_until;
         assert!(retained_until >= Some(began + RETENTION), "{path}");
+        assert!(retained_until <= Some(Instant::now() + RETENTION), "{path}");
     }
 }
 
@@ -79,6 +80,7 @@ async fn replay_sends_the_rest_of_the_retention() {
     let began = Instant::now();
     let log = Arc::new(ReleaseLog::new(&backend.hooks.replay_queue));
     PendingRelease::begin(Arc::clone(&log), Slot(0), RETENTION).complete(target("a"));
+    tokio::time::sleep(Duration::from_millis(2)).await;
     log.on_slots_moved(&[Slot(0)]);
     select(
         Box::pin(backend.replay_releases()),
@@ -86,6 +88,7 @@ async fn replay_sends_the_rest_of_the_retention() {
     )
     .await;
     assert_retains(&server, began, "replay");
+    assert_ne!(server.last_argument, RETENTION.as_millis().to_string());
 }
 
 /// Guarantee 1: a replay with the next token would delete the key of a running body.

@@ -50,3 +50,26 @@ async fn every_write_needs_all_of_its_replicas() {
         }
     }
 }
+
+#[tokio::test]
+async fn redirected_write_still_needs_its_replicas() {
+    fn cluster(port: u16) -> Router {
+        let settings = ConnectSettings {
+            connect_timeout: TIMEOUT,
+            response_timeout: TIMEOUT,
+            replicas: 1,
+            replicas_within: PATIENCE,
+            ..ConnectSettings::default()
+        };
+        let options = Arc::new(ConnectConfig::new(local_info(), settings));
+        Cluster::new(vec![local(port)], options).into()
+    }
+    for redirect in ["-ASK 15495 127.0.0.1:PORT", "-MOVED 15495 127.0.0.1:PORT"] {
+        let (mut server, backend) = Scripted::start(cluster).await;
+        let (target, in_doubt) = (target("a"), InDoubt::default());
+        let acquire = backend.acquire(&target, AcquireOptions::default(), &in_doubt);
+        let result = server.plays(&[Replies(redirect), GRANTS], acquire).await;
+        let kind = result.err().map(|error| error.kind());
+        assert_eq!(kind, Some(StoreErrorKind::NotReplicated), "{redirect}");
+    }
+}
