@@ -84,6 +84,10 @@ fn renewals(loses_wake_ups: bool) {
         block_on(call).unwrap();
     }
     worker.abort();
+    // Dropping a batch locks the table, which shuttle cannot do after the model has ended.
+    while Arc::strong_count(&renewal_schedule) > 1 {
+        block_on(yield_now());
+    }
     let table = renewal_schedule.table();
     assert!(
         table.due.values().all(std::collections::BTreeMap::is_empty)
