@@ -162,12 +162,15 @@ async fn retried_release_of_an_expired_key_reports_the_loss() {
 #[tokio::test]
 async fn background_release_logs_a_loss_only_if_no_other_copy_can_have_deleted_the_key() {
     let late = || BackgroundOutcome::Late(Box::default());
+    let overtaken = |is_done| BackgroundOutcome::Overtaken(Box::pin(async move { is_done }));
     let cases = [
         (BackgroundOutcome::Unsent, &[Reply::Gone][..], "expired"),
         (BackgroundOutcome::Unanswered, &[Reply::Gone], "unknown"),
         (BackgroundOutcome::Lost, &[Reply::Granted], "unknown"),
         (late(), &[Reply::Gone], "expired"),
         (late(), &[Reply::Timeout, Reply::Gone], "unknown"),
+        (overtaken(false), &[Reply::Gone], "unknown"),
+        (overtaken(true), &[Reply::Gone], "released"),
     ];
     for (case, (first, replies, logged)) in cases.into_iter().enumerate() {
         let (_, manager) = Scripted::start(replies);
@@ -203,6 +206,23 @@ async fn release_logs_max_hold_only_if_it_was_reached() {
             outcomes.contains(&"max_hold".to_owned()),
             is_logged,
             "{outcomes:?}"
+        );
+    }
+}
+
+/// Guarantee 4: a body that stops at its local deadline releases in time.
+#[tokio::test(start_paused = true)]
+async fn loss_watcher_logs_the_deadline_only_before_the_release() {
+    for is_released in [false, true] {
+        let manager = manager_on(Arc::<Refusing>::default());
+        let (lease, log) = logged_lease(manager, &format!("lock:watched:{is_released}"));
+        if is_released {
+            release(&lease).finish(Ok((Released::Done, None)));
+        }
+        lease.lost().await;
+        assert_eq!(
+            log.outcomes().contains(&"deadline".to_owned()),
+            !is_released
         );
     }
 }
