@@ -339,11 +339,16 @@ class RollingDeployment:
         callers = [(worker, mode, keys) for worker in workers for mode, keys in requests]
         counts, running, calls = [0] * len(callers), [], []
         mutex, failed = threading.Lock(), threading.Event()
+        # A version that queues multi-key calls can starve the current ones, so each caller then stops after its own rounds.
+        can_starve: bool = self.OLD not in QUEUED_MODES and any(mode == "several" for mode, _ in requests)
+
+        def is_done(index: int) -> bool:
+            return (counts[index] if can_starve else min(counts)) >= ROUNDS
 
         def repeat(index):
             worker, mode, keys = callers[index]
             try:
-                while min(counts) < ROUNDS and not failed.is_set():
+                while not is_done(index) and not failed.is_set():
                     call = worker.call(mode, keys, wait=PATIENCE).starts()
                     with mutex:
                         running.append(mode)
@@ -356,7 +361,7 @@ class RollingDeployment:
                     self.assertTrue(may_run_together(together), f"{call.name}: {together} ran concurrently")
                     counts[index] += 1
             finally:
-                if min(counts) < ROUNDS:
+                if not is_done(index):
                     failed.set()
 
         with ThreadPoolExecutor(len(callers)) as pool:
