@@ -8,7 +8,7 @@ use std::time::Duration;
 use lock_runtime::{LockManager, LockRequest};
 use tests::managers::patient;
 use tests::proxy::{Flow, Proxy};
-use tests::quorum::QuorumSet;
+use tests::quorum::{QuorumSet, url_through};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::task::JoinSet;
@@ -93,8 +93,14 @@ pub(crate) async fn assert_every_process_gets_a_share(url: &str) {
         log.lock().unwrap().clear();
         wait_for_bodies(&log, BODIES).await;
         let shares = shares(&log.lock().unwrap(), 3);
-        println!("{prefix} {shares:?}");
+        let bursts = log.lock().unwrap().chunk_by(u8::eq).count();
+        println!("{prefix} {shares:?} in {bursts} bursts");
         assert!(shares.values().all(|share| *share >= BODIES / 12));
+        // A burst has room for a few bodies, and for fewer on a busy machine.
+        assert!(
+            bursts >= BODIES / 12,
+            "a process keeps the key for too long"
+        );
     }
 }
 
@@ -108,6 +114,24 @@ async fn every_process_gets_a_share_on_one_server() {
 async fn every_process_gets_a_share_on_a_quorum() {
     let quorum = QuorumSet::start(3).await;
     assert_every_process_gets_a_share(&quorum.url()).await;
+}
+
+/// Asserts that one order of `quiet` is served while `busy` always has orders waiting.
+async fn assert_quiet_process_is_served(
+    busy: &LockManager,
+    quiet: &LockManager,
+    order: Order,
+    body: Duration,
+    release: Release,
+) {
+    let log = Log::default();
+    let _orders = keep_ordering(busy, 0, order, body, release, &log);
+    wait_for_bodies(&log, 1).await;
+    tokio::select! {
+        guard = order(quiet, "order:quiet".to_owned()).acquire() => drop(guard.unwrap()),
+        () = wait_for_bodies(&log, 30) => panic!("{release:?}: the quiet process starves"),
+    }
+    println!("served after {} bodies", log.lock().unwrap().len());
 }
 
 /// A busy process must leave the key free for long enough that a notification and a request can
@@ -127,12 +151,31 @@ async fn busy_process_yields_to_a_quiet_one_on_a_slow_network() {
         };
         let (_link, busy) = connect(60).await;
         let (_link, quiet) = connect(90).await;
-        let log = Log::default();
-        let _orders = keep_ordering(&busy, 0, cart, BODY, release, &log);
-        wait_for_bodies(&log, 1).await;
-        tokio::select! {
-            guard = cart(&quiet, "order:quiet".to_owned()).acquire() => drop(guard.unwrap()),
-            () = wait_for_bodies(&log, 30) => panic!("{release:?}: the quiet process starves"),
+        assert_quiet_process_is_served(&busy, &quiet, cart, BODY, release).await;
+    }
+}
+
+/// A waiter asks one server before the others, so it needs two round trips after a release. The
+/// busy process needs one, and would always win if it did not yield for another.
+#[tokio::test]
+async fn busy_process_yields_to_a_quiet_one_on_a_quorum() {
+    // Ends before the quiet process retries without a notification, and so could win by chance.
+    const BODY: Duration = Duration::from_millis(70);
+    for order in [single as Order, cart] {
+        let quorum = QuorumSet::start(3).await;
+        for server in quorum.servers() {
+            server.load_scripts().await;
         }
+        let connect = async |round_trip| {
+            let links = quorum.proxies();
+            let locks = patient().connect(&url_through(&links)).await.unwrap();
+            for link in &links {
+                link.replies(Flow::Delay(Duration::from_millis(round_trip)));
+            }
+            (links, locks)
+        };
+        let (_links, busy) = connect(20).await;
+        let (_links, quiet) = connect(15).await;
+        assert_quiet_process_is_served(&busy, &quiet, order, BODY, Release::Awaited).await;
     }
 }
