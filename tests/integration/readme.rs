@@ -193,10 +193,12 @@ fn documented_commands_exist() {
                 );
             }
         }
-        for name in words_after(&text, "tests/") {
-            let script = format!("tests/{name}.sh");
-            let is_missing = text.contains(&script) && !workspace().join(&script).exists();
-            assert!(!is_missing, "{}: {script} does not exist", path.display());
+        for folder in ["tests/", "tests/checks/"] {
+            for name in words_after(&text, folder) {
+                let script = format!("{folder}{name}.sh");
+                let is_missing = text.contains(&script) && !workspace().join(&script).exists();
+                assert!(!is_missing, "{}: {script} does not exist", path.display());
+            }
         }
         for step in words_after(&text, ".ci/long ") {
             let is_name = step.starts_with(char::is_lowercase);
