@@ -198,6 +198,7 @@ async fn service_starts_only_after_a_successful_migration() {
 
 /// An interrupted migration could leave the schema half changed.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the flock command")]
 async fn migration_that_loses_its_lock_finishes_once() {
     let (hosts, line) = (Hosts::new().await, documented("./start.sh"));
     let paused = hosts.folder.path().join("paused");
