@@ -132,6 +132,8 @@ fn install() {
             is_alone(),
             "the test must start with ran_in_separate_process()"
         );
+        // On a busy machine, a backtrace can block the renewal thread for longer than a lease.
+        std::panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
         tests::events::enable_callsites();
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Panicking))
             .expect("a global subscriber is already set");
