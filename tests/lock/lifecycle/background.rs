@@ -234,6 +234,7 @@ mod panicking_connection {
 
     impl Panicking {
         fn panic(&self) {
+            #[allow(deprecated, reason = "Rust 1.89 has no `try_update`")]
             let left = self
                 .panics_left
                 .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {

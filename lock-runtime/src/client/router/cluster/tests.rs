@@ -1,6 +1,5 @@
 #![cfg(unix)]
 
-use futures_util::FutureExt as _;
 use tokio::time::timeout;
 
 use super::*;
