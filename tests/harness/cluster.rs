@@ -148,6 +148,36 @@ impl ClusterSet {
         }
     }
 
+    /// Restarts a node on another port, such as a [`free_port`], and waits until every running
+    /// node announces that port and serves requests.
+    ///
+    /// The node keeps its id and its slots. It keeps its keys if it is running, or was stopped with
+    /// [`RedisServer::shut_down`]. Stop it first to let another server take its old port meanwhile.
+    ///
+    /// # Panics
+    ///
+    /// If the node does not start, or if the wait times out.
+    pub async fn move_node(&self, node: &RedisServer, port: u16) {
+        if node.pid().is_some() {
+            node.shut_down().await;
+        }
+        node.restart_on(port).await;
+        let entry = format!("{} 127.0.0.1:{port}@", self.id(node));
+        for other in self.running() {
+            eventually(
+                "the node knows the new address",
+                CONVERGENCE_TIMEOUT,
+                async || {
+                    let known: String = other.call(&["CLUSTER", "NODES"]).await;
+                    known.contains(&entry)
+                },
+            )
+            .await;
+        }
+        self.wait_until_converged(self.nodes.len() - self.primaries)
+            .await;
+    }
+
     /// Returns `redis+cluster://127.0.0.1:PORT,…` with the initial primaries.
     #[must_use]
     pub fn url(&self) -> String {

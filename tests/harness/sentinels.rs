@@ -16,6 +16,13 @@ use crate::{PATIENCE, eventually, free_port};
 pub const NAME: &str = "locks";
 /// How long Sentinels and replicas may take to converge on a busy machine.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How many Sentinels must agree that the primary is down.
+const QUORUM: &str = "2";
+/// The Sentinels' settings for the primary, which make failovers fast.
+const SETTINGS: [(&str, &str); 2] = [
+    ("down-after-milliseconds", "1000"),
+    ("failover-timeout", "3000"),
+];
 
 /// A primary, its replicas, and three Sentinels.
 pub struct SentinelSet {
@@ -66,9 +73,10 @@ impl SentinelSet {
             servers.push(server);
         }
         let port = servers[0].port();
+        let settings = SETTINGS.map(|(name, value)| format!("sentinel {name} {NAME} {value}\n"));
         let config = format!(
-            "sentinel monitor {NAME} 127.0.0.1 {port} 2\nsentinel down-after-milliseconds {NAME} 1000\n\
-             sentinel failover-timeout {NAME} 3000\n"
+            "sentinel monitor {NAME} 127.0.0.1 {port} {QUORUM}\n{}",
+            settings.concat()
         );
         let mut sentinels = Vec::new();
         for _ in 0..3 {
@@ -134,6 +142,50 @@ impl SentinelSet {
             sentinel
                 .call::<()>(&["SENTINEL", "SET", NAME, "down-after-milliseconds", "30000"])
                 .await;
+        }
+    }
+
+    /// Makes the Sentinels forget their primary and monitor this server, as an operator does to
+    /// repair them. Their configuration epoch restarts at 0.
+    ///
+    /// # Panics
+    ///
+    /// If a Sentinel rejects a command.
+    pub async fn reset(&self, primary: &RedisServer) {
+        // A Sentinel that is reset before the others would learn the old epoch from them again.
+        self.stop_monitoring().await;
+        self.monitor(primary).await;
+    }
+
+    /// Sends `SENTINEL REMOVE` to each Sentinel, which is the first half of a
+    /// [`reset`](Self::reset).
+    ///
+    /// # Panics
+    ///
+    /// If a Sentinel rejects the command.
+    pub async fn stop_monitoring(&self) {
+        for sentinel in &self.sentinels {
+            sentinel.call::<()>(&["SENTINEL", "REMOVE", NAME]).await;
+        }
+    }
+
+    /// Sends `SENTINEL MONITOR` and the initial settings to each Sentinel, which is the second half
+    /// of a [`reset`](Self::reset).
+    ///
+    /// # Panics
+    ///
+    /// If a Sentinel rejects a command.
+    pub async fn monitor(&self, primary: &RedisServer) {
+        let port = primary.port().to_string();
+        for sentinel in &self.sentinels {
+            sentinel
+                .call::<()>(&["SENTINEL", "MONITOR", NAME, "127.0.0.1", &port, QUORUM])
+                .await;
+            for (name, value) in SETTINGS {
+                sentinel
+                    .call::<()>(&["SENTINEL", "SET", NAME, name, value])
+                    .await;
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, Once};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ use crate::clock::wall_clock_jumped;
 use crate::managers::patient_connection;
 use crate::process::Process;
 use crate::set_clock::FakeClock;
-use crate::{PATIENCE, free_port, lock, temp_dir};
+use crate::{PATIENCE, eventually, free_port, lock, temp_dir};
 
 /// How long a restart may take. On a busy machine, loading the append-only file (AOF) can take
 /// longer than [`PATIENCE`].
@@ -42,7 +43,7 @@ pub struct RedisServer {
 }
 
 struct Inner {
-    port: u16,
+    port: AtomicU16,
     setup: Setup,
     dir: TempDir,
     process: Mutex<Option<Process>>,
@@ -145,7 +146,7 @@ impl RedisServer {
         let inner = blocking(move || {
             for _ in 0..10 {
                 let inner = Inner {
-                    port: free_port(),
+                    port: free_port().into(),
                     setup: setup.clone(),
                     dir: temp_dir(),
                     process: Mutex::default(),
@@ -164,10 +165,10 @@ impl RedisServer {
         }
     }
 
-    /// Returns the port, which stays the same after a restart.
+    /// Returns the port, which stays the same after a [`restart`](Self::restart).
     #[must_use]
     pub fn port(&self) -> u16 {
-        self.inner.port
+        self.inner.port()
     }
 
     /// Returns the process id, or `None` if the server has been killed.
@@ -294,6 +295,24 @@ impl RedisServer {
         blocking(move || drop(lock(&inner.process).take())).await;
     }
 
+    /// Stops the server with `SHUTDOWN SAVE`. Unlike after [`kill`](Self::kill), a Cluster node
+    /// then restarts with all its keys.
+    ///
+    /// # Panics
+    ///
+    /// If the server does not exit within [`PATIENCE`].
+    pub async fn shut_down(&self) {
+        // The command has no reply if it succeeds.
+        let reply = self.try_call::<()>(&["SHUTDOWN", "SAVE"]).await;
+        let has_exited = async || {
+            let process = lock(&self.inner.process);
+            process.as_ref().is_none_or(|it| it.exit_status().is_some())
+        };
+        let what = format!("the server exits after SHUTDOWN ({reply:?})");
+        eventually(what, PATIENCE, has_exited).await;
+        self.kill().await;
+    }
+
     /// Kills the server if it is running, and starts it again with the same port and arguments.
     ///
     /// The data is lost unless the server was started with [`start_aof`](Self::start_aof).
@@ -302,7 +321,18 @@ impl RedisServer {
     ///
     /// If the server is not ready within three times [`PATIENCE`].
     pub async fn restart(&self) {
+        self.restart_on(self.port()).await;
+    }
+
+    /// Like [`restart`](Self::restart), but on this port: a [`free_port`], or one that another
+    /// server has left. A Cluster node keeps its id and its slots. A Sentinel cannot change its port.
+    ///
+    /// # Panics
+    ///
+    /// Same as [`restart`](Self::restart).
+    pub async fn restart_on(&self, port: u16) {
         self.kill().await;
+        self.inner.port.store(port, Ordering::SeqCst);
         let inner = Arc::clone(&self.inner);
         blocking(move || {
             let deadline = Instant::now() + RESTART_TIMEOUT;
@@ -313,7 +343,7 @@ impl RedisServer {
                         thread::sleep(Duration::from_millis(5));
                     }
                     Err(Failure::PortTaken) => {
-                        panic!("port {} was taken while its server was down", inner.port)
+                        panic!("port {port} was taken while its server was down")
                     }
                     Err(Failure::Other(why)) => panic!("{why}"),
                 }
@@ -459,6 +489,10 @@ fn owned(args: &[&str]) -> Vec<String> {
 }
 
 impl Inner {
+    fn port(&self) -> u16 {
+        self.port.load(Ordering::SeqCst)
+    }
+
     // Starts the process and waits until it replies.
     fn run(&self, deadline: Instant) -> Result<(), Failure> {
         let data = self.dir.path().join("data");
@@ -487,7 +521,7 @@ impl Inner {
             if !file.exists() {
                 let config = format!(
                     "port {}\nbind 127.0.0.1\ndir {}\n{config}",
-                    self.port,
+                    self.port(),
                     data.display()
                 );
                 fs::write(&file, config).expect("failed to write to the server's directory");
@@ -495,7 +529,7 @@ impl Inner {
             command.arg(file).arg("--sentinel");
         } else {
             command
-                .args(["--port", &self.port.to_string(), "--bind", "127.0.0.1"])
+                .args(["--port", &self.port().to_string(), "--bind", "127.0.0.1"])
                 .args(default_args())
                 .arg("--dir")
                 .arg(&data);
@@ -526,7 +560,8 @@ impl Inner {
             );
             return Err(Failure::Other(format!(
                 "redis-server on port {} {state}; arguments: {:?}; log:\n{log}",
-                self.port, self.setup.args
+                self.port(),
+                self.setup.args
             )));
         }
         *lock(&self.process) = Some(process);
@@ -547,13 +582,13 @@ impl Inner {
     fn is_ready(&self, pid: u32) -> bool {
         let args = |args: &[&str]| args.iter().map(ToString::to_string).collect::<Vec<_>>();
         let login = lock(&self.login).clone();
-        match exchange(self.port, login.as_ref(), &args(&["PING"])) {
+        match exchange(self.port(), login.as_ref(), &args(&["PING"])) {
             Ok(_) => {}
             // The server is up but requires credentials that we lack, so its process id cannot be
             // checked.
             Err(error) => return matches!(error.code(), Some("NOAUTH" | "NOPERM" | "WRONGPASS")),
         }
-        let info = exchange(self.port, login.as_ref(), &args(&["INFO", "server"]));
+        let info = exchange(self.port(), login.as_ref(), &args(&["INFO", "server"]));
         let info: String = info
             .and_then(|value| Ok(redis::from_redis_value(value)?))
             .unwrap_or_default();
