@@ -10,3 +10,4 @@ mod proxies;
 mod quorum;
 mod replicas;
 mod sentinel;
+mod sentinel_reset;

@@ -5,9 +5,12 @@
 //! Sentinel that does not report its epoch is assigned one, which increases whenever it names
 //! another primary.
 //!
-//! Epochs restart if all Sentinels are reinstalled. So a view expires, and a lower epoch is then
-//! accepted if a majority of the Sentinels is reporting. A minority could be partitioned together
-//! with a replaced primary.
+//! Epochs restart if all Sentinels are reinstalled or reset. So a view expires, and a lower epoch is
+//! then accepted if a majority of the Sentinels is reporting. A minority could be partitioned
+//! together with a replaced primary.
+//!
+//! While the primary cannot be reached, a Sentinel may lower its own epoch sooner. It may not while
+//! the primary works, because a restart from a stale configuration looks like a reset.
 
 use std::time::Duration;
 
@@ -15,6 +18,9 @@ use redis::ConnectionAddr;
 use tokio::time::Instant;
 
 const VIEW_TTL: Duration = Duration::from_secs(30);
+/// How long after a view the primary must be unreachable for a lower epoch to replace that view. A
+/// reply that a failover has overtaken arrives sooner.
+const RESET_AFTER: Duration = Duration::from_millis(500);
 
 /// What the Sentinels of one primary have reported.
 #[derive(Default)]
@@ -24,6 +30,8 @@ pub(crate) struct Views {
     primary: Option<View>,
     /// How many times the primary has changed.
     changes: usize,
+    /// When the primary was last found unreachable, unless it has been reached since.
+    unreachable_at: Option<Instant>,
 }
 
 struct View {
@@ -64,6 +72,11 @@ impl Views {
         candidates
     }
 
+    /// Records whether a connection to the primary could be opened.
+    pub(crate) fn note_reachable(&mut self, is_reachable: bool) {
+        self.unreachable_at = (!is_reachable).then(Instant::now);
+    }
+
     /// Records a Sentinel's view. Returns `true` if the primary has changed.
     pub(crate) fn observe(
         &mut self,
@@ -71,6 +84,11 @@ impl Views {
         primary: ConnectionAddr,
         epoch: Option<u64>,
     ) -> bool {
+        // A single name may lead to another Sentinel each time, whose lower epoch is not a reset.
+        let unreachable_at = self.unreachable_at.filter(|_| self.latest.len() > 1);
+        let is_outdated = |view: &View| {
+            view.at.elapsed() >= VIEW_TTL || unreachable_at >= Some(view.at + RESET_AFTER)
+        };
         let Some(latest) = self.latest.get_mut(sentinel) else {
             return false;
         };
@@ -81,7 +99,7 @@ impl Views {
         // Several Sentinels may share one DNS name. The highest epoch wins.
         if latest
             .as_ref()
-            .is_none_or(|before| epoch >= before.epoch || before.at.elapsed() >= VIEW_TTL)
+            .is_none_or(|before| epoch >= before.epoch || is_outdated(before))
         {
             *latest = Some(View {
                 primary,
@@ -184,6 +202,42 @@ mod tests {
         assert!(!views.observe(0, at(2), Some(0)));
         assert!(views.observe(1, at(2), Some(0)));
         assert_eq!(views.primary(), Some(&at(2)));
+    }
+
+    /// Returns views whose primary is still unreachable when a lower epoch can count as a reset.
+    async fn with_lost_primary(mut views: Views) -> Views {
+        tokio::time::advance(RESET_AFTER).await;
+        views.note_reachable(false);
+        views
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reset_is_accepted_when_every_recent_view_is_lower() {
+        let mut views = with_lost_primary(agreed(Some(6))).await;
+        assert!(!views.observe(0, at(2), Some(0)) && !views.observe(1, at(2), Some(0)));
+        assert!(views.observe(2, at(2), Some(0)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reset_is_not_assumed_once_the_primary_is_back() {
+        let mut views = with_lost_primary(agreed(Some(6))).await;
+        views.note_reachable(true);
+        assert!((0..3).all(|sentinel| !views.observe(sentinel, at(2), Some(0))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reset_is_not_assumed_behind_a_single_name() {
+        let mut views = Views::of(1);
+        assert!(views.observe(0, at(1), Some(6)));
+        assert!(!with_lost_primary(views).await.observe(0, at(2), Some(0)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overtaken_reply_is_not_a_reset() {
+        let mut views = agreed(Some(6));
+        assert!(views.observe(0, at(2), None));
+        views.note_reachable(false);
+        assert!(!views.observe(0, at(1), Some(6)));
     }
 
     #[tokio::test(start_paused = true)]

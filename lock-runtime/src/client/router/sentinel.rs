@@ -43,6 +43,8 @@ use crate::util::backoff::Backoff;
 
 /// The interval for resubscribing, and for polling while there is no subscription.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval for polling while the primary does not reply. An attempt to connect lasts longer.
+const CONNECTING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The keep-alive interval of a subscription, which a firewall might otherwise drop.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// After the first reply, the other Sentinels get as long again, plus this.
@@ -204,7 +206,12 @@ impl Sentinels {
             for candidate in candidates {
                 // Abandons the attempt if the primary changes, because the old one may be
                 // unresponsive.
-                match select(handshake.open(&candidate).boxed(), pin!(views.changed())).await {
+                match select(
+                    self.open(handshake, &candidate).boxed(),
+                    pin!(views.changed()),
+                )
+                .await
+                {
                     Either::Left((Ok(connection), _)) if self.confirm(&connection).is_some() => {
                         return Ok(connection);
                     }
@@ -221,6 +228,35 @@ impl Sentinels {
             }
             is_known = timeout(pause, views.changed()).await.is_ok();
         }
+    }
+
+    /// Connects to a candidate, and polls the Sentinels while it does not reply. They publish no
+    /// failover event when they are reset.
+    async fn open(
+        &self,
+        handshake: &Arc<Handshake>,
+        candidate: &ConnectionAddr,
+    ) -> Result<Connection, StoreError> {
+        let mut open = handshake.open(candidate).boxed();
+        let opened = loop {
+            if let Ok(opened) = timeout(CONNECTING_POLL_INTERVAL, &mut open).await {
+                break opened;
+            }
+            self.note_reachable(false);
+            let query = self.query_all(Instant::now() + self.options.connect_timeout());
+            if let Either::Left((opened, _)) = select(&mut open, query.boxed()).await {
+                break opened;
+            }
+        };
+        self.note_reachable(opened.is_ok());
+        opened
+    }
+
+    fn note_reachable(&self, is_reachable: bool) {
+        self.views.send_if_modified(|views| {
+            views.note_reachable(is_reachable);
+            false
+        });
     }
 
     fn no_primary(&self, cause: Option<StoreError>) -> StoreError {
