@@ -4,6 +4,7 @@
 mod cluster;
 mod cluster_faults;
 mod failover;
+mod foreign_cluster;
 mod kvrocks;
 mod managed;
 mod proxies;

@@ -93,7 +93,7 @@ impl Router {
     pub(crate) fn ready(&self, route: &Route, runtime: &Handle) -> Option<Connection> {
         match self {
             Self::Single(node) => node.usable(route.lane, runtime.id()),
-            Self::Cluster(cluster) => cluster.next_server(route)?.usable(route.lane, runtime.id()),
+            Self::Cluster(cluster) => cluster.ready(route, runtime),
             Self::External(connection) => Some(connection.clone()),
         }
     }

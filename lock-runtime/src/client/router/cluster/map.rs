@@ -21,6 +21,8 @@ pub(crate) struct Range {
     pub(crate) first: u16,
     pub(crate) last: u16,
     pub(crate) owner: Announced,
+    /// The node ids of the owner and then of its replicas, as far as the server reveals them.
+    pub(crate) ids: Vec<String>,
 }
 
 pub(crate) struct SlotMap {
@@ -138,7 +140,12 @@ fn parse_range(entry: &Value) -> Option<Range> {
         first: slot(first)?,
         last: slot(last)?,
         owner: (host, u16::try_from(*port).ok()?),
+        ids: entry[2..].iter().map_while(id_of).collect(),
     })
+}
+
+fn id_of(node: &Value) -> Option<String> {
+    redis::from_redis_value_ref(node.as_sequence()?.get(2)?).ok()
 }
 
 /// Extracts the IP address from a node's metadata.
@@ -188,7 +195,8 @@ mod tests {
             Range {
                 first: 0,
                 last: 8191,
-                owner: ("10.0.0.1".to_owned(), 6379)
+                owner: ("10.0.0.1".to_owned(), 6379),
+                ids: vec!["id".to_owned(); 2],
             }
         );
         assert_eq!(
@@ -196,7 +204,8 @@ mod tests {
             Range {
                 first: 8192,
                 last: 16_383,
-                owner: (String::new(), 6380)
+                owner: (String::new(), 6380),
+                ids: vec!["id".to_owned(); 2],
             }
         );
         assert_eq!(

@@ -23,11 +23,9 @@ pub(crate) fn install(cluster: &Arc<Cluster>, owners: &[(&str, u16)]) {
         first: hash_slot(key),
         last: hash_slot(key),
         owner: ("redis".to_owned(), port),
+        ids: Vec::new(),
     };
-    cluster.install(
-        &Arc::new(cluster.new_node(at(1))),
-        owners.iter().map(range).collect(),
-    );
+    cluster.install(&unused_connection(), owners.iter().map(range).collect());
 }
 
 pub(crate) fn route(key: &str) -> Route {
