@@ -46,28 +46,21 @@ fn folders_import_only_from_lower_layers() {
     for (level, layer) in LAYERS.iter().enumerate() {
         for folder in *layer {
             let code = code(&source.join(folder));
-            assert!(
-                !code.contains("crate::{"),
-                "{folder}: start each path with its folder"
-            );
-            assert!(
-                level > 0 || !code.replace("crate::util::", "").contains("crate::"),
-                "{folder} imports from the crate"
-            );
+            let below = LAYERS[..level].concat();
+            // A path must name its folder, because the crate root re-exports items of every layer.
+            for path in code.split("crate::").skip(1) {
+                let mut words = path.split(|c: char| !c.is_alphanumeric() && c != '_');
+                let first = words.next().unwrap();
+                assert!(
+                    first == *folder || below.contains(&first),
+                    "{folder} imports crate::{}",
+                    path.lines().next().unwrap()
+                );
+            }
             assert!(
                 level == 0 || code.contains("crate::util::") || code.contains("crate::types::"),
                 "no imports were found in {folder}"
             );
-            for other in LAYERS[level..]
-                .concat()
-                .iter()
-                .filter(|other| *other != folder)
-            {
-                assert!(
-                    !code.contains(&format!("crate::{other}")),
-                    "{folder} imports {other}"
-                );
-            }
         }
     }
     let mut entries: Vec<_> = fs::read_dir(source)
