@@ -7,11 +7,12 @@
 //!
 //! `-- SECTION...` runs only these sections, and `-- --topologies` measures Sentinel, Cluster and
 //! quorums instead. `inventory/PREFIX` selects the cases of that section whose names start with
-//! `PREFIX`, and `--seed=N` gives its sales other arrivals. `--quick` shortens a run to a minute or
-//! two.
+//! `PREFIX`. `--seed=N` gives its sales other arrivals, and `--seeds=N` runs each sale with that many
+//! seeds. `--quick` shortens a run to a minute or two.
 #![allow(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
 
 use std::env;
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub(crate) struct Bench {
     pub(crate) quick: bool,
     /// The first seed of each sale.
     pub(crate) seed: u64,
+    /// The number of seeds of each sale, if it replaces the sale's own.
+    pub(crate) seeds: Option<NonZeroUsize>,
     /// The prefixes of the selected cases. If there are none, all cases run.
     cases: Vec<String>,
     /// A proxy to the same server that adds network delay.
@@ -181,7 +184,7 @@ fn main() -> ExitCode {
                 .join(", ")
         };
         eprintln!(
-            "usage: peers [--quick] [--seed=N] [--topologies | SECTION... | inventory/CASE...]\n\
+            "usage: peers [--quick] [--seed=N] [--seeds=N] [--topologies | SECTION... | inventory/CASE...]\n\
              sections: {}; with --topologies: {}\ncases, or a prefix: {}",
             names(&SECTIONS),
             names(&TOPOLOGIES),
@@ -189,7 +192,7 @@ fn main() -> ExitCode {
         );
         return ExitCode::from(2);
     };
-    let bench = Flavour::CurrentThread.run(prepare(options.quick, options.seed, options.cases));
+    let bench = Flavour::CurrentThread.run(prepare(&options));
     if bench.quick {
         println!("Quick run: only the counts are meaningful, not the timings.\n");
     }
@@ -208,6 +211,7 @@ fn main() -> ExitCode {
 struct Options {
     quick: bool,
     seed: u64,
+    seeds: Option<NonZeroUsize>,
     sections: Vec<Section>,
     cases: Vec<String>,
 }
@@ -217,6 +221,7 @@ impl Options {
         let mut options = Self {
             quick: false,
             seed: 0,
+            seeds: None,
             sections: Vec::new(),
             cases: Vec::new(),
         };
@@ -228,6 +233,9 @@ impl Options {
                     .extend(TOPOLOGIES.map(|(_, section)| section)),
                 name if name.starts_with("--seed=") => {
                     options.seed = name.split_once('=')?.1.parse().ok()?;
+                }
+                name if name.starts_with("--seeds=") => {
+                    options.seeds = Some(name.split_once('=')?.1.parse().ok()?);
                 }
                 name if name.starts_with("inventory/") => {
                     let (_, prefix) = name.split_once('/')?;
@@ -255,7 +263,7 @@ impl Options {
     }
 }
 
-async fn prepare(quick: bool, seed: u64, cases: Vec<String>) -> Bench {
+async fn prepare(options: &Options) -> Bench {
     tests::events::disable_callsites();
     let server = RedisServer::start().await;
     let release = release_script(&server).await;
@@ -272,9 +280,10 @@ async fn prepare(quick: bool, seed: u64, cases: Vec<String>) -> Bench {
         slow_link: Arc::new(slow_link(&server)),
         server: Arc::new(server),
         place,
-        quick,
-        seed,
-        cases,
+        quick: options.quick,
+        seed: options.seed,
+        seeds: options.seeds,
+        cases: options.cases.clone(),
     }
 }
 

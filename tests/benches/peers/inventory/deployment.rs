@@ -1,6 +1,7 @@
 //! Where the processes of a workload run, and a driver that runs it there with both locks.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::thread;
 use std::time::Duration;
 
@@ -91,19 +92,25 @@ impl Run {
 impl Case {
     /// Returns the runs of the hand-written lock and of the library.
     ///
-    /// All of them run at the same time, each with its own servers and runtime. They mostly sleep,
-    /// and a slow moment of the machine affects both locks.
+    /// Up to [`seeds`](Self::seeds) runs of each lock run at the same time, each with its own servers
+    /// and runtime. They mostly sleep, and a slow moment of the machine affects both locks.
     pub(super) fn run_with_both_locks(self, bench: &Bench, window: Duration) -> [Vec<Run>; 2] {
         let window = bench.window(window);
-        let start = |kind| -> Vec<_> {
-            let run = |seed| thread::spawn(move || FLAVOUR.run(self.run(kind, window, seed)));
-            let seeds = (bench.seed..).take(bench.rounds(self.seeds));
-            seeds.map(run).collect()
-        };
-        Kind::BOTH.map(start).map(|threads| {
-            let runs = threads.into_iter().map(thread::JoinHandle::join);
-            runs.map(|run| run.expect("the run succeeds")).collect()
-        })
+        let at_a_time = bench.rounds(self.seeds);
+        let count = bench.seeds.map_or(at_a_time, NonZeroUsize::get);
+        let seeds: Vec<_> = (bench.seed..).take(count).collect();
+        let mut results = [Vec::new(), Vec::new()];
+        for seeds in seeds.chunks(at_a_time) {
+            let start = |kind| -> Vec<_> {
+                let run = |&seed| thread::spawn(move || FLAVOUR.run(self.run(kind, window, seed)));
+                seeds.iter().map(run).collect()
+            };
+            for (threads, results) in Kind::BOTH.map(start).into_iter().zip(&mut results) {
+                let runs = threads.into_iter().map(thread::JoinHandle::join);
+                results.extend(runs.map(|run| run.expect("the run succeeds")));
+            }
+        }
+        results
     }
 
     async fn run(self, kind: Kind, window: Duration, seed: u64) -> Run {

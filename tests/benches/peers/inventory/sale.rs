@@ -135,6 +135,7 @@ pub(super) struct Totals {
     mean_wait_by_seed: Sample,
     /// The single orders and carts that failed.
     refused: [usize; 2],
+    refused_by_seed: Vec<usize>,
     /// The failures of the process that had the most, added up over all seeds.
     worst_process_refused: usize,
     /// The waits and failures of the orders [in the minority](is_in_minority).
@@ -170,6 +171,8 @@ impl Totals {
             waits.push(call.waited_ms());
             self.refused[usize::from(call.has_several_keys())] += usize::from(call.body.is_none());
         }
+        let refused = calls.iter().filter(|call| call.body.is_none());
+        self.refused_by_seed.push(refused.count());
         self.mean_wait_by_seed.push(mean(&waits));
         self.waits.extend(waits.numbers().iter().copied());
         self.acquisitions += calls.iter().filter(|call| call.body.is_some()).count();
@@ -192,7 +195,7 @@ impl Totals {
         }
     }
 
-    fn cells(&self, hand_written: &Self) -> [String; 9] {
+    fn cells(&self, hand_written: &Self) -> [String; 10] {
         let refused = [self, hand_written].map(|totals| totals.refused.iter().sum::<usize>());
         let wait = mean(&self.waits);
         [
@@ -202,6 +205,7 @@ impl Totals {
                 [_, 0] => "–".to_owned(),
                 [own, hand_written] => format!("{:.2}", own as f64 / hand_written as f64),
             },
+            format!("{:?}", self.refused_by_seed),
             self.worst_process_refused.to_string(),
             format!("{wait:.0} ({:.2})", wait / mean(&hand_written.waits)),
             self.mean_wait_by_seed
@@ -273,6 +277,7 @@ pub(super) fn compare(bench: &Bench, sales: &[Case]) -> Vec<[Totals; 2]> {
         "orders",
         "refused: single + carts",
         "ratio of refusals",
+        "refused by seed",
         "refused in the worst process",
         "mean wait, ms",
         "ratio by seed",
