@@ -32,26 +32,31 @@ fn read(path: impl AsRef<Path>) -> String {
 }
 
 /// Returns the files in `folder` with this extension, relative to the workspace.
-fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
+fn files(folder: impl AsRef<Path>, extension: &str) -> Vec<PathBuf> {
+    let folder = folder.as_ref();
     let entries = fs::read_dir(workspace().join(folder)).unwrap();
-    let paths = entries.map(|entry| Path::new(folder).join(entry.unwrap().file_name()));
+    let paths = entries.map(|entry| folder.join(entry.unwrap().file_name()));
     paths
         .filter(|path| path.extension().is_some_and(|found| found == extension))
         .collect()
 }
 
+/// Returns `folder` and all folders below it, except build output.
+fn folders_below(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(workspace().join(folder)).unwrap();
+    let inner = entries
+        .map(Result::unwrap)
+        .filter(|entry| entry.file_type().unwrap().is_dir() && entry.file_name() != "target")
+        .flat_map(|entry| folders_below(&folder.join(entry.file_name())));
+    inner.chain([folder.to_owned()]).collect()
+}
+
 /// Returns the path and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
-    let folders = [
-        "",
-        "docs",
-        "examples",
-        "lock-macros",
-        "lock-runtime",
-        MANUAL,
-    ];
-    folders
+    ["docs", "examples", "lock-macros", "lock-runtime", "tests"]
         .iter()
+        .flat_map(|folder| folders_below(Path::new(folder)))
+        .chain([PathBuf::new()])
         .flat_map(|folder| files(folder, "md"))
         .map(|path| (path.clone(), read(path)))
         .collect()
@@ -236,20 +241,22 @@ fn postgres_recipe() -> String {
     block_containing(&format!("{MANUAL}/orders.md"), "use sqlx::")
 }
 
+/// Returns the recipe that `.ci/long older_tonic` copies from the manual and runs.
+fn older_tonic_recipe() -> String {
+    block_containing(&format!("{MANUAL}/web-services.md"), "tonic_0_14::")
+}
+
 /// Each Rust example in the manual must be either a doctest or a copy of a file that a test runs.
 #[test]
 fn every_rust_example_is_tested() {
     let doctested = read("tests/harness/lib.rs");
-    let excerpts = [
-        "tests/integration/migration",
-        "tests/integration/recipes",
-        "tests/integration/shutdown",
-    ];
+    let excerpts = ["tests/integration/recipes", "tests/integration/shutdown"];
     let excerpts: Vec<_> = excerpts
         .iter()
         .flat_map(|folder| files(folder, "rs"))
         .map(read)
-        .chain([service::end_of_main(), postgres_recipe()])
+        .chain([service::end_of_main(), service::serializable_error()])
+        .chain([postgres_recipe(), older_tonic_recipe()])
         .collect();
     for (path, text) in pages() {
         let is_compiled = doctested.contains(&format!("\"{}\"", path.display()))

@@ -81,56 +81,6 @@ mod wait_forever {
     }
 }
 
-mod stale_locks {
-    use super::{RedisServer, TTL, patient};
-
-    include!("recipes/stale_locks.rs");
-
-    #[tokio::test]
-    async fn only_the_dead_owners_unfinished_locks_that_match_are_removed() {
-        let server = RedisServer::start().await;
-        let url = server.url();
-        let dead = patient().owner("dead").connect(&url).await.unwrap();
-        let alive = patient().owner("alive").connect(&url).await.unwrap();
-        for request in [
-            dead.lock("order:1", TTL),
-            dead.lock_all(["order:2", "order:3"], TTL),
-            dead.lock("order:4", TTL).shared(),
-            dead.lock("export:7", TTL),
-        ] {
-            drop(request.await.unwrap().detach());
-        }
-        let done = dead.lock("order:5", TTL).hold_at_least(TTL).await.unwrap();
-        done.release().await;
-        let _reader = alive.lock("order:4", TTL).shared().await.unwrap();
-        let _holder = alive.lock("order:6", TTL).await.unwrap();
-
-        assert!(clear_locks_of(&alive, "dead", "order:*").await.unwrap());
-        let left = alive.list("*").await.unwrap().locks;
-        let left: Vec<_> = left.iter().map(|lock| (&*lock.key, lock.count)).collect();
-        let expected = [
-            "lock:export:7",
-            "lock:order:4",
-            "lock:order:5",
-            "lock:order:6",
-        ];
-        assert_eq!(left, expected.map(|key| (key, 1)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn result_shows_whether_every_lock_was_listed() {
-        let locks = LockManager::in_memory();
-        let faults = locks.faults().unwrap();
-        for (ids, is_complete) in [(0..5_000, true), (5_000..100_001, false)] {
-            for id in ids {
-                faults.give_to(&format!("order:{id}"), "another", TTL);
-            }
-            let result = clear_locks_of(&locks, "dead", "order:*").await;
-            assert_eq!(result.unwrap(), is_complete);
-        }
-    }
-}
-
 mod streaming {
     use super::{PATIENCE, eventually, two_processes};
 
@@ -247,37 +197,6 @@ mod readiness {
         let outcomes = events.iter().map(|event| event.field("outcome"));
         let acquisitions: Vec<_> = outcomes.filter(|it| *it != "released").collect();
         assert_eq!(acquisitions, ["granted"; 40]);
-    }
-}
-
-mod first_free {
-    include!("recipes/first_free.rs");
-
-    #[tokio::test(start_paused = true)]
-    async fn restarted_process_claims_its_shard_when_the_old_lease_expires() {
-        let locks = LockManager::in_memory();
-        let (first, _guard) = claim_shard(&locks, 2).await.unwrap();
-        let ttl = Duration::from_secs(30);
-        locks.faults().unwrap().give_to("shard:1", "killed", ttl);
-        // With a latency, even a loop that never pauses advances the clock.
-        locks.faults().unwrap().slow_down(Duration::from_millis(10));
-        let (recorder, _installed) = tests::events::Recorder::install();
-        let restarted = tokio::time::timeout(ttl * 2, claim_shard(&locks, 2));
-        let (second, _guard) = restarted.await.unwrap().unwrap();
-        assert_eq!([first, second], [0, 1]);
-        let events = recorder.events().into_iter();
-        let attempts = events.filter(|it| it.field("outcome") == "busy").count();
-        assert!((1..100).contains(&attempts), "{attempts} failed attempts");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn shard_stays_claimed_beyond_the_ttl() {
-        let locks = LockManager::in_memory();
-        let (_, guard) = claim_shard(&locks, 1).await.unwrap();
-        locks.faults().unwrap().slow_down(Duration::from_millis(10));
-        let rival = tokio::time::timeout(Duration::from_secs(100), claim_shard(&locks, 1));
-        assert!(rival.await.is_err(), "two processes have the shard");
-        assert!(!guard.is_lost());
     }
 }
 

@@ -28,6 +28,9 @@ impl FinishOnCancelLayer {
     /// tonic services. It converts request bodies to tonic's type, so give other routes a layer
     /// without `grpc`.
     ///
+    /// This layer needs tonic 0.14. The manual shows what to do with
+    /// [an older version](crate::manual::web_services#tonic-012-and-013).
+    ///
     /// # Examples
     ///
     /// ```

@@ -7,12 +7,13 @@ use rustix::process::Signal;
 use tests::PATIENCE;
 
 use super::{
-    ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, postgres_recipe, read,
+    ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, older_tonic_recipe,
+    postgres_recipe, read,
 };
 use crate::frameworks::{send, send_until_reset};
 
 /// Each recipe's module, a text that identifies its block, and the names that it leaves open.
-const RECIPES: [(&str, &str, &str); 20] = [
+const RECIPES: [(&str, &str, &str); 19] = [
     ("at_most_once", "fn nightly_report()", "build_report"),
     ("best_effort", "fn refresh_locked", "refresh"),
     ("blocking", "fn compact", "Index"),
@@ -27,9 +28,8 @@ const RECIPES: [(&str, &str, &str); 20] = [
     ("readiness", "fn is_ready", ""),
     ("rebuild", "fn request_rebuild", "Site"),
     ("retry", "fn send_with_retries", "send_invoice"),
-    ("shards", "fn claim_shard", ""),
+    ("serializable", "enum ApiError", ""),
     ("signals", "fn terminated", ""),
-    ("stale_locks", "fn clear_locks_of", ""),
     ("streaming", "fn export", "read_rows"),
     (
         "takeover",
@@ -51,11 +51,16 @@ pub(super) fn end_of_main() -> String {
     block_containing(&format!("{MANUAL}/recipes.md"), "axum::serve")
 }
 
-/// Returns the source of a module for each recipe. Only the visibility of its functions changes.
+/// Returns the error type that derives `Serialize`. Only this service builds that macro.
+pub(super) fn serializable_error() -> String {
+    block_containing(&format!("{MANUAL}/errors.md"), "enum ApiError")
+}
+
+/// Returns the source of a module for each recipe. Only the visibility of its items changes.
 fn recipe_modules() -> String {
     let pages = ["errors", "orders", "recipes", "web-services"];
     let pages = pages.map(|page| read(format!("{MANUAL}/{page}.md")));
-    let elsewhere = [end_of_main(), postgres_recipe()];
+    let elsewhere = [end_of_main(), postgres_recipe(), older_tonic_recipe()];
     let mut modules = Vec::new();
     for (language, code) in pages.iter().flat_map(|page| blocks(page)) {
         // `serve` is for the other web frameworks.
@@ -69,7 +74,8 @@ fn recipe_modules() -> String {
         let (name, _, open) = recipe.unwrap_or_else(|| panic!("the service lacks:\n{code}"));
         let code = code
             .replace("\nasync fn ", "\npub async fn ")
-            .replace("\nfn ", "\npub fn ");
+            .replace("\nfn ", "\npub fn ")
+            .replace("\nenum ", "\npub enum ");
         modules.push(format!("mod {name} {{\n{code}"));
         if !open.is_empty() {
             modules.push(format!("use crate::shop::{{{open}}};"));
@@ -83,7 +89,10 @@ async fn start() -> ReadmeService {
     let more = block_containing(&format!("{MANUAL}/recipes.md"), "anyhow = ");
     // Only `.ci/long postgres` builds sqlx.
     let more = more.replace("\nsqlx = ", "\n# sqlx = ");
-    let shop = ExternalCrate::new("service", "2024", |dependencies| dependencies + &more);
+    // The reader's error type already derives `Serialize`.
+    let more = more + "\nserde = { version = \"1\", features = [\"derive\"] }";
+    // The other tests compile the recipes in edition 2024.
+    let shop = ExternalCrate::new("service", "2021", |dependencies| dependencies + &more);
     for file in ["callers.rs", "shop.rs"] {
         shop.write(
             &format!("src/{file}"),
@@ -160,6 +169,26 @@ async fn assert_requests_work(service: &ReadmeService) {
     assert_eq!(count(service, "charged "), 2);
 }
 
+/// Guarantee 4: a client is told to retry only if that repeats no work. Each body is compared in
+/// full, so it cannot contain the key.
+async fn assert_errors_are_serialized(service: &ReadmeService) {
+    let post = async |path: &str| send(service.address, "POST", path, "").await;
+    let error = |status: u16, retry_after: &str| {
+        let body = format!(r#"{{"Lock":{{"status":{status},"retry_after":{retry_after}}}}}"#);
+        (status, body)
+    };
+    let server = &service.server;
+    server.set_px("lock:coupon:busy", "another", 60_000).await;
+    assert_eq!(post("/alone/coupon/busy").await, error(409, "1"));
+    assert_eq!(post("/locked/coupon/busy").await, error(409, "null"));
+    assert_eq!(post("/alone/coupon/done").await.0, 200);
+    assert_eq!(post("/alone/coupon/done").await, error(409, "null"));
+    assert_eq!(post("/alone/coupon/%20").await, error(400, "null"));
+    server.config_set("maxmemory", "1").await;
+    assert_eq!(post("/alone/coupon/new").await, error(503, "1"));
+    server.config_set("maxmemory", "0").await;
+}
+
 /// Sends `signal` during a message, and during a payment whose client has left.
 async fn assert_stops_cleanly(service: &ReadmeService, signal: Signal) {
     let process = &service.process;
@@ -195,6 +224,9 @@ async fn recipes_work_together_outside_the_workspace() {
         assert_stops_cleanly(&service, signal).await;
         service.restart().await;
     }
+
+    assert_errors_are_serialized(&service).await;
+    service.restart().await;
 
     for (line, cause) in [
         ("disconnect", "the broker has gone"),

@@ -1,3 +1,4 @@
+use std::future::Future;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Completes on SIGTERM or Ctrl-C. Registers the handlers immediately, not on the first poll.

@@ -4,14 +4,15 @@ use std::fmt::Debug;
 
 use axum::extract::{Path, Request, State};
 use axum::middleware::{Next, from_fn};
-use axum::{Router, http::StatusCode, response::Response, routing::post};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router, http::StatusCode, routing::post};
 use lock_runtime::{LockError, LockManager, redis_lock};
 
+use crate::serializable::ApiError;
 use crate::shop::{Cache, Database, Identity, Index, Pool, Site};
 use crate::{
     at_most_once, best_effort, blocking, cache, cloud_tokens, duplicates, fencing, middleware,
-    migration, readiness, rebuild, retry, shards, signals, stale_locks, streaming, takeover,
-    transaction,
+    migration, readiness, rebuild, retry, signals, streaming, takeover, transaction,
 };
 
 pub fn routes(locks: &LockManager) -> Router {
@@ -36,6 +37,7 @@ pub fn routes(locks: &LockManager) -> Router {
         .route("/refresh/{id}", post(refresh))
         .route("/rebuild/{id}", post(rebuild))
         .route("/invoice/{id}", post(invoice))
+        .route("/coupon/{code}", post(redeem))
         .route("/export/{id}", post(streaming::export))
         .with_state(locks.clone());
     let locked = recipes.clone().layer(from_fn(outer_lock));
@@ -47,6 +49,18 @@ pub fn routes(locks: &LockManager) -> Router {
 #[redis_lock(key = "customer", ttl = "30s")]
 async fn outer_lock(request: Request, next: Next) -> Result<Response, LockError> {
     Ok(next.run(request).await)
+}
+
+#[redis_lock(key = "coupon:<code>", ttl = "30s", hold_after_ok = "10m")]
+async fn redeem(Path(code): Path<String>) -> Result<(), ApiError> {
+    Ok(())
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let Self::Lock { status, .. } = self;
+        (StatusCode::from_u16(status).unwrap(), Json(self)).into_response()
+    }
 }
 
 fn respond(result: anyhow::Result<impl Debug>) -> (StatusCode, String) {
@@ -67,8 +81,6 @@ async fn jobs(locks: LockManager) -> anyhow::Result<()> {
     migration::migrate(&Database).await?;
     at_most_once::nightly_report().await?;
     takeover::nightly_report("2030-01-31").await?;
-    drop(shards::claim_shard(&locks, 2).await?);
-    stale_locks::clear_locks_of(&locks, "dead", "order:*").await?;
     drop(cloud_tokens::builder(Identity { user: "shop" }));
     let runtime = tokio::runtime::Handle::current();
     Ok(tokio::task::spawn_blocking(move || blocking::compact(&runtime, &locks, &Index)).await??)
