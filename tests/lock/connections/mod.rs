@@ -6,6 +6,8 @@ pub(crate) mod line_breaks;
 mod many_waiters;
 pub(crate) mod own_reply;
 mod pools;
+#[cfg(target_os = "linux")]
+mod thread_limit;
 mod tls;
 mod urls;
 mod wire;
