@@ -10,8 +10,10 @@
 //! | A connection that the server closes as soon as it is opened | `turned_away` |
 //! | One reply that arrives after the response timeout | `late_replies` |
 //! | The load that the library puts on a slow server | `slow_server` |
+//! | Cleanups behind a proxy that replies with errors | `proxy_errors` |
 
 mod late_replies;
+mod proxy_errors;
 mod recovery;
 mod server_conditions;
 mod slow_server;

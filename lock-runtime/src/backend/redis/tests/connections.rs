@@ -78,9 +78,13 @@ async fn error_reply_stays_in_doubt_unless_it_proves_no_effect() {
 async fn cleanup_on_the_connection_suffices_unless_it_is_rejected() {
     for (expected, reply, settled) in [
         (Expected::Standalone, ":1", Settled::Undone),
-        (Expected::Standalone, "-READONLY no", Settled::Answered),
+        (Expected::Standalone, "-READONLY no", Settled::UndoFailed),
         (Expected::SentinelPrimary, ":1", Settled::Undone),
-        (Expected::ClusterNode, "-MOVED 1 other:1", Settled::Answered),
+        (
+            Expected::ClusterNode,
+            "-MOVED 1 other:1",
+            Settled::UndoFailed,
+        ),
     ] {
         let address = server(move |command| {
             if command.starts_with("EVAL") {

@@ -1,0 +1,106 @@
+//! Guarantee 13: while cleanups fail, the rate of their retries does not grow with their number.
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::*;
+use crate::backend::tests::Refusing;
+
+async fn clean_up(backend: &dyn Backend, throttles: &Throttles, request: Settles) {
+    let in_doubt = InDoubt::default();
+    in_doubt.sent(Arc::new(request)).unwrap();
+    let cleanup = Cleanup {
+        throttles,
+        backend,
+        target: &target(),
+        until: Instant::now() + TTL,
+        response_timeout: SECOND,
+        was_granted: false,
+        retention: &|| Duration::ZERO,
+        on_sufficient: &|| (),
+    };
+    cleanup.run(&in_doubt).await;
+}
+
+/// Runs `count` cleanups, which start `interval` apart, and returns when all of them have ended.
+/// Each request is settled with `outcome` after `stall`.
+async fn backlog(
+    backend: &dyn Backend,
+    count: u32,
+    interval: Duration,
+    (outcome, stall): (Settled, Duration),
+) {
+    let throttles = Throttles::new(128);
+    let cleanup = async |number: u32| {
+        sleep(interval * number).await;
+        let request = Settles {
+            is_given_up: false,
+            ..Settles::after(outcome, stall)
+        };
+        clean_up(backend, &throttles, request).await;
+    };
+    join_all((0..count).map(&cleanup)).await;
+}
+
+/// Guarantee 5: a cleanup that waits for its retry still ends after one ttl.
+#[tokio::test(start_paused = true)]
+async fn retries_have_a_fixed_rate_however_long_the_outage_lasts() {
+    for (outcome, first_undos) in [
+        (Settled::UndoFailed, 0),
+        (Settled::Answered, 3_000),
+        (Settled::ConnectionEnded, 3_000),
+    ] {
+        let server = Refusing::default();
+        let began = Instant::now();
+        backlog(&server, 3_000, SECOND / 100, (outcome, Duration::ZERO)).await;
+        assert_eq!(began.elapsed().as_secs(), 39, "{outcome:?}");
+        let retries = server.requests() - first_undos;
+        assert!((300..=340).contains(&retries), "{outcome:?}: {retries}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cleanup_without_a_backlog_is_retried_by_its_own_backoff() {
+    for outcome in [Settled::UndoFailed, Settled::Answered] {
+        let (backend, _) = Scripted::start(&[Reply::Timeout; 8]);
+        backlog(&*backend, 1, Duration::ZERO, (outcome, Duration::ZERO)).await;
+        let undone = lock(&backend.undone);
+        let times: Vec<_> = undone.iter().map(|(at, _)| at.as_millis()).collect();
+        assert_eq!(times, [0, 20, 60, 140, 300, 620, 1_260, 2_260, 3_260]);
+    }
+}
+
+/// Guarantee 3, even if the requests were stalled for longer than the ttl.
+#[tokio::test(start_paused = true)]
+async fn backlog_is_undone_as_soon_as_a_retry_succeeds() {
+    for stall in [Duration::ZERO, TTL * 2] {
+        let (backend, _) = Scripted::start(&[Reply::Timeout; 40]);
+        backlog(
+            &*backend,
+            1_000,
+            Duration::ZERO,
+            (Settled::UndoFailed, stall),
+        )
+        .await;
+        let undone = lock(&backend.undone);
+        assert_eq!(undone.len(), 1_040, "{stall:?}");
+        let last_failure = undone[39].0;
+        assert!(undone[1_039].0 <= last_failure + SECOND / 4, "{stall:?}");
+    }
+}
+
+/// Guarantee 3: a request may have set the key just before it was settled.
+#[tokio::test(start_paused = true)]
+async fn request_that_is_settled_during_the_wait_for_a_retry_is_undone_immediately() {
+    let (backend, _) = Scripted::start(&[Reply::Timeout; 1_000]);
+    let throttles = Throttles::new(128);
+    let mut permits = Vec::new();
+    while let Some(permit) = throttles.of(0).retry_permit().now_or_never() {
+        permits.push(permit);
+    }
+    let request = Settles::after(Settled::Answered, SECOND * 5);
+    clean_up(&*backend, &throttles, request).await;
+    let undone = lock(&backend.undone);
+    let times: Vec<_> = undone.iter().map(|(at, _)| *at).collect();
+    assert_eq!(times, [SECOND * 2, SECOND * 5]);
+}

@@ -1,0 +1,117 @@
+//! Limits the undos that cleanups send to each server.
+//!
+//! A proxy that answers with errors keeps accepting calls while its server is down, and each call
+//! leaves a cleanup. If each cleanup retried only by its own timer, the retries would grow with the
+//! length of the outage. So a retry also needs one of a few *permits*. It returns its permit
+//! immediately if it succeeds. The permits of failed retries return one at a time.
+//!
+//! A few cleanups never run out of permits. A backlog is retried at a fixed rate while the server
+//! fails, and as fast as the server replies once it has recovered.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep_until};
+
+use crate::util::collections::LiveMap;
+use crate::util::mutex::lock;
+
+/// The most retries in flight. More would delay new calls on a server that has just recovered.
+const RETRY_PERMITS: usize = 16;
+/// The interval at which the permits of failed retries return.
+const RETRY_INTERVAL: Duration = Duration::from_millis(125);
+
+/// A separate [`Throttle`] for each server of a backend, so that one that is down cannot delay the
+/// cleanup on the others.
+pub(crate) struct Throttles {
+    max_concurrent: usize,
+    by_server: Mutex<LiveMap<usize, Weak<Throttle>>>,
+}
+
+impl Throttles {
+    /// `max_concurrent` is the limit of concurrent undos for one server.
+    pub(crate) fn new(max_concurrent: usize) -> Self {
+        Self {
+            max_concurrent,
+            by_server: Mutex::default(),
+        }
+    }
+
+    /// Returns the throttle for a [server](crate::backend::Backend::server_of). It exists only while
+    /// it is in use.
+    pub(super) fn of(&self, server: usize) -> Arc<Throttle> {
+        let mut by_server = lock(&self.by_server);
+        if let Some(throttle) = by_server.get(&server).and_then(Weak::upgrade) {
+            return throttle;
+        }
+        let throttle = Arc::new(Throttle {
+            undos: Semaphore::new(self.max_concurrent),
+            retries: Arc::new(Semaphore::new(RETRY_PERMITS)),
+            last_return: Mutex::new(Instant::now()),
+        });
+        by_server.retain(|_, throttle| throttle.strong_count() > 0);
+        by_server.insert(server, Arc::downgrade(&throttle));
+        throttle
+    }
+}
+
+/// The limits of one server.
+pub(super) struct Throttle {
+    undos: Semaphore,
+    retries: Arc<Semaphore>,
+    /// When the permit of the latest failed retry returns.
+    last_return: Mutex<Instant>,
+}
+
+impl Throttle {
+    /// Waits until another undo may be in flight.
+    pub(super) async fn undo_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.undos.acquire().await.ok()
+    }
+
+    /// Waits until an undo that has failed may be retried.
+    pub(super) async fn retry_permit(self: Arc<Self>) -> Option<RetryPermit> {
+        let permit = Arc::clone(&self.retries).acquire_owned().await.ok()?;
+        Some(RetryPermit {
+            _permit: permit,
+            throttle: self,
+        })
+    }
+}
+
+/// Allows one retry. Dropping it admits the next one.
+pub(super) struct RetryPermit {
+    _permit: OwnedSemaphorePermit,
+    throttle: Arc<Throttle>,
+}
+
+impl RetryPermit {
+    /// Returns the permit of a failed retry, one interval after the previous such permit.
+    pub(super) fn return_later(self) {
+        let at = {
+            let mut last_return = lock(&self.throttle.last_return);
+            *last_return = Instant::now().max(*last_return) + RETRY_INTERVAL;
+            *last_return
+        };
+        tokio::spawn(async move {
+            sleep_until(at).await;
+            drop(self);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Guarantee 5: the nodes of a Cluster are replaced over time.
+    #[test]
+    fn unused_throttles_are_forgotten() {
+        let throttles = Throttles::new(1);
+        let in_use = throttles.of(0);
+        (1..100).for_each(|server| drop(throttles.of(server)));
+        assert_eq!(lock(&throttles.by_server).len(), 2);
+        assert!(Arc::ptr_eq(&in_use, &throttles.of(0)));
+    }
+}
