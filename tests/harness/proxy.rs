@@ -9,7 +9,7 @@ mod fault;
 mod link;
 mod listener;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc as ack};
@@ -250,6 +250,17 @@ impl Proxy {
         for handle in lock(&self.shared.state).connections.values() {
             handle.is_black_holed.store(true, Ordering::SeqCst);
         }
+    }
+
+    /// Like [`black_hole_existing`](Self::black_hole_existing), but only for the connections that
+    /// have sent a recorded command that matches `wanted`. Returns their number.
+    pub fn black_hole_where(&self, wanted: impl Fn(&Command) -> bool) -> usize {
+        let commands = self.commands().into_iter().filter(wanted);
+        let senders: HashSet<_> = commands.map(|command| command.connection).collect();
+        let state = lock(&self.shared.state);
+        let open = senders.iter().filter_map(|id| state.connections.get(id));
+        open.map(|handle| handle.is_black_holed.store(true, Ordering::SeqCst))
+            .count()
     }
 
     /// Discards all traffic on the existing connections and on new ones. New connections are
