@@ -1,9 +1,9 @@
 //! A node of another Cluster takes a node's address, and the servers that must not be mistaken for one.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, LockManagerBuilder, ReleaseOutcome};
-use tests::cluster::{ClusterSet, Proxies, key_in, start_single};
+use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_single};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::url_of;
@@ -77,7 +77,7 @@ async fn held_locks_stay_exclusive_after_a_foreign_node_takes_the_port_of_a_move
 }
 
 /// Guarantees 1 and 9: the address is taken while the map still names it. The URL lists that address,
-/// and the foreign node is the first to deliver a slot map.
+/// and the foreign node replies faster than the others.
 #[tokio::test]
 async fn keys_are_unavailable_while_a_foreign_node_has_the_address_of_their_node() {
     let (cluster, foreign) = tokio::join!(ClusterSet::start_small(), start_single());
@@ -126,18 +126,20 @@ async fn foreign_node_is_rejected_if_it_was_loading_during_the_handshake() {
 
 /// Guarantee 1: no node of the Cluster is reachable, and only a foreign node could deliver a map.
 #[tokio::test]
-async fn foreign_map_is_ignored_unless_it_comes_from_the_url() {
+async fn foreign_map_is_ignored_unless_half_of_the_url_delivers_it() {
     let (cluster, foreign) = tokio::join!(ClusterSet::start_small(), start_single());
-    let proxies = cluster.proxies();
-    let url = url_of("redis+cluster", proxies.all().take(2).map(Proxy::port));
-    let builder = impatient().address_map(proxies.address_map());
-    let locks = builder.connect(&url).await.unwrap();
-    for proxy in proxies.all().take(2) {
-        proxy.refuse_new_connections();
-        proxy.cut();
+    for listed in [1, 3] {
+        let proxies = cluster.proxies();
+        let url = url_of("redis+cluster", proxies.all().take(listed).map(Proxy::port));
+        let builder = impatient().address_map(proxies.address_map());
+        let locks = builder.connect(&url).await.unwrap();
+        for proxy in proxies.all().take(2) {
+            proxy.refuse_new_connections();
+            proxy.cut();
+        }
+        hand_over(proxies.for_node(&cluster.nodes()[2]), &foreign);
+        assert_unavailable(&locks, &keys()[2], "another cluster").await;
     }
-    hand_over(proxies.for_node(&cluster.nodes()[2]), &foreign);
-    assert_unavailable(&locks, &keys()[2], "another cluster").await;
 }
 
 /// Guarantee 13: rejected callers share one connection, instead of opening one for each attempt.
@@ -148,7 +150,7 @@ async fn rejected_callers_do_not_flood_the_foreign_node_with_connections() {
     let locks = connect(impatient(), &proxies).await;
     let address = proxies.for_node(&cluster.nodes()[2]);
     hand_over(address, &foreign);
-    let (began, before) = (std::time::Instant::now(), address.accepted());
+    let (began, before) = (Instant::now(), address.accepted());
     let mut calls = tokio::task::JoinSet::new();
     for n in 0..50 {
         let (locks, key) = (locks.clone(), format!("{{lock:{}}}:{n}", keys()[2]));
@@ -188,7 +190,8 @@ async fn first_call_succeeds_after_a_node_is_replaced_at_its_address() {
     assert_granted_by(new, &locks, &keys()[2]).await;
 }
 
-/// Guarantee 9: every node has a new id. The new Cluster may also be one whose ids never agree.
+/// Guarantee 9: every node has a new id, and one of the two addresses in the URL is gone. The new
+/// Cluster may also be one whose ids never agree.
 #[tokio::test]
 async fn first_call_succeeds_after_the_cluster_is_reinstalled() {
     let (old, new) = tokio::join!(ClusterSet::start_small(), ClusterSet::start_small());
@@ -201,7 +204,12 @@ async fn first_call_succeeds_after_the_cluster_is_reinstalled() {
             let found = same_addresses.iter().find(|(node, _)| *node == port);
             map(host, found.map_or(port, |(_, address)| *address))
         });
-        let locks = builder.connect(&proxies.url()).await.unwrap();
+        let retired = Proxy::start(old.nodes()[0].port());
+        let listed = proxies.all().take(1).chain([&retired]).map(Proxy::port);
+        let url = url_of("redis+cluster", listed);
+        let locks = builder.connect(&url).await.unwrap();
+        retired.refuse_new_connections();
+        retired.cut();
         assert_served_by(&old, &locks).await;
         for (address, node) in proxies.all().zip(new.nodes()) {
             if invents_ids {
@@ -211,6 +219,19 @@ async fn first_call_succeeds_after_the_cluster_is_reinstalled() {
         }
         assert_served_by(&new, &locks).await;
     }
+}
+
+/// Guarantee 9: a node that imports its first slot is not in the slot map yet.
+#[tokio::test]
+async fn ask_redirect_is_followed_to_a_node_with_an_unknown_id() {
+    let (cluster, importing) = tokio::join!(ClusterSet::start_small(), start_single());
+    let proxies = cluster.proxies();
+    let locks = connect(patient(), &proxies).await;
+    let ask = format!("ASK {} 127.0.0.1:{}", slot_of("lock:a"), importing.port());
+    for proxy in proxies.all() {
+        proxy.every_where(Command::is_about_a_lock, Fault::error(&ask));
+    }
+    assert_granted_by(&importing, &locks, "a").await;
 }
 
 /// Managed services and proxies may reject `CLUSTER MYID`, invent a reply, or forward it to any node.
