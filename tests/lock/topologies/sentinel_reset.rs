@@ -1,7 +1,8 @@
 //! Sentinels whose configuration epoch goes back, after a reset or a restart from a stale file.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use lock_runtime::{LockManager, ServerRole};
 use tests::proxy::Proxy;
 use tests::sentinels::{ScriptedSentinel, SentinelSet, url_of_scripted};
@@ -9,7 +10,7 @@ use tests::server::RedisServer;
 use tests::stopwatch::Stopwatch;
 use tests::{PATIENCE, eventually};
 
-use crate::support::lock_exclusive;
+use crate::support::{TTL, lock_exclusive};
 
 async fn connect(url: &str) -> LockManager {
     let builder = LockManager::builder()
@@ -127,6 +128,21 @@ async fn reset_is_followed_while_the_lost_primary_is_unresponsive() {
         sentinel.set_primary(set.old.port(), 0);
     }
     assert_granted_within_3_s(&set.old, &set.locks).await;
+}
+
+/// Guarantee 13: the polls during an attempt to connect do not grow with the number of callers.
+#[tokio::test]
+async fn sentinels_are_polled_rarely_while_the_primary_is_unresponsive() {
+    let set = AfterFailover::start(3).await;
+    set.to_current.black_hole();
+    set.to_current.cut();
+    let (sentinel, began) = (set.sentinels[0].proxy(), Instant::now());
+    let before = sentinel.accepted();
+    let calls = (0..50).map(|n| set.locks.lock(format!("n:{n}"), TTL).acquire());
+    assert!(join_all(calls).await.iter().all(Result::is_err));
+    // The application's runtime and the background thread may each poll twice a second.
+    let (polls, took) = (sentinel.accepted() - before, began.elapsed());
+    assert!(polls <= 4 * (took.as_secs() + 1), "{polls} in {took:?}");
 }
 
 /// Guarantees 1 and 11: the only Sentinel that knew of the failover restarts from a stale file.
