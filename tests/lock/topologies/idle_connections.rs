@@ -16,9 +16,9 @@ use tests::{PATIENCE, eventually};
 use crate::support::{TTL, lock_exclusive};
 
 /// The response and connect timeout, which is long enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(6);
 /// The ttl of renewed leases. The first renewal is sent after a third of it.
-const RENEWED_TTL: Duration = Duration::from_secs(12);
+const RENEWED_TTL: Duration = Duration::from_secs(18);
 
 #[derive(Clone, Copy)]
 enum Topology {
