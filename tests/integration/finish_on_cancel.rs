@@ -13,6 +13,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 mod invalid_calls;
+mod joined_calls;
 mod middleware;
 mod requests;
 mod servers;
