@@ -136,13 +136,18 @@ impl Retention {
         Some((Arc::clone(&work.key), work.until.left_at(now)))
     }
 
-    /// Includes the completed work of nested calls when the release starts.
-    pub(super) fn on_release(&mut self) {
-        if !self.needs_success
-            && let Some(until) = self.valid_work().map(|work| work.until).reduce(Moment::max)
-        {
-            extend(&mut self.until, until);
+    /// Returns the end of the retention including the completed work of nested calls, which counts
+    /// only once the release starts.
+    pub(super) fn until_after_release(&self) -> Option<Moment> {
+        if self.needs_success || self.completed.is_empty() {
+            return self.until;
         }
+        let ends = self.valid_work().map(|work| work.until);
+        ends.chain(self.until).reduce(Moment::max)
+    }
+
+    pub(super) fn on_release(&mut self) {
+        self.until = self.until_after_release();
     }
 
     fn valid_work(&self) -> impl Iterator<Item = &Completed> {
