@@ -58,3 +58,26 @@ async fn retaining_the_other_keys_of_a_batch_is_logged_once_a_minute() {
     assert!(warnings[0].field("function").ends_with("::report"));
     assert!(warnings[0].field("held_function").contains(file!()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn warning_is_logged_only_if_the_nested_call_prolongs_the_retention() {
+    #[redis_lock(key = "shop:2", ttl = "30s", hold_at_least = "20s", manager = locks)]
+    async fn audit(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let (events, _installed) = Recorder::install();
+    // The caller's retention, the time before the nested call, and the number of warnings.
+    for (retention, delay, warnings) in [(60, 0, 0), (20, 0, 0), (25, 10, 1)] {
+        let locks = LockManager::in_memory();
+        let batch = locks.lock_all(SHOPS, TTL * 2);
+        let batch = batch.hold_at_least(Duration::from_secs(retention));
+        let body = async {
+            tokio::time::sleep(Duration::from_secs(delay)).await;
+            audit(&locks).await
+        };
+        batch.run(body).await.unwrap();
+        let mut events = events.events();
+        events.retain(|event| event.field("outcome") == "other_keys_retained");
+        assert_eq!(events.len(), warnings, "{retention} s");
+    }
+}
