@@ -3,11 +3,12 @@
 use std::future::pending;
 use std::process::{Output, Stdio};
 use std::time::Duration;
-use std::{env, io};
+use std::{env, fs, io};
 
 use futures_util::FutureExt as _;
 use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
 use tests::managers::patient;
+use tests::process::Process;
 use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -219,6 +220,47 @@ async fn overrun_is_reported_even_if_the_program_ends_before_its_release() {
         let (_, stderr) = run("none", case).await;
         assert!(stderr.contains(file!()), "{case}: {stderr}");
     }
+}
+
+/// Runs `bin/short_program.rs`, overwrites its key before it drops its guard, and returns its
+/// standard error.
+async fn overwrite_before_the_end(ending: &str) -> String {
+    let server = RedisServer::start().await;
+    let errors = tempfile::NamedTempFile::new().unwrap();
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_short-program"));
+    command.args([&server.url(), "current_thread", ending]);
+    let program = Process::spawn_interactive(command.stderr(errors.reopen().unwrap())).unwrap();
+    let written = || fs::read_to_string(errors.path()).unwrap();
+    program.wait_for_line("ready").await;
+    server.set("lock:import", "another holder").await;
+    program.write_line("");
+    if ending == "old-release" {
+        // The program blocks its runtime, so the manager's thread sends another copy of the release.
+        eventually("the loss is reported", PATIENCE / 2, async || {
+            !written().is_empty()
+        })
+        .await;
+        program.write_line("");
+    }
+    assert!(program.wait(PATIENCE).await.success());
+    written()
+}
+
+/// The runtime has not written the release, which therefore cannot have deleted the key. On a busy
+/// machine, a single run may reach the limit of the exit.
+#[tokio::test]
+async fn overwritten_key_is_reported_if_the_guard_is_dropped_at_the_end_of_main() {
+    let mut errors = String::new();
+    for _ in 0..3 {
+        errors += &overwrite_before_the_end("guard").await;
+    }
+    assert!(errors.contains("lost its lock"), "{errors}");
+}
+
+#[tokio::test]
+async fn overwritten_key_is_reported_if_the_runtime_is_blocked_after_the_drop() {
+    let errors = overwrite_before_the_end("old-release").await;
+    assert!(errors.contains("lost its lock"), "{errors}");
 }
 
 /// Guarantee 8.

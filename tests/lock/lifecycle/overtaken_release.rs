@@ -55,7 +55,7 @@ async fn release_whose_first_copy_deletes_the_key_is_reported_as_released() {
 }
 
 #[tokio::test]
-async fn key_that_neither_copy_finds_is_still_reported() {
+async fn key_that_neither_copy_finds_is_reported_as_expired() {
     if ran_in_separate_process().await {
         return;
     }
@@ -65,7 +65,7 @@ async fn key_that_neither_copy_finds_is_still_reported() {
     server.del("lock:job").await;
     drop_and_block(&proxy, guard);
     proxy.release();
-    assert_eq!(outcomes(&events, &locks).await, ["unknown"]);
+    assert_eq!(outcomes(&events, &locks).await, ["expired"]);
 }
 
 #[tokio::test]
