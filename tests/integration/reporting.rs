@@ -2,11 +2,16 @@
 //!
 //! These tests cover guarantee 4 unless they name another one.
 
+mod blocked_subscriber;
+mod ending_thread;
 mod formatting;
 mod lock_events;
 mod lock_metrics;
+mod logger;
 mod opposite_orders;
 mod panicking_subscriber;
+mod queued_events;
+mod repeated_prefix;
 mod spans;
 mod warnings;
 

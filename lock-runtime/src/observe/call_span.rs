@@ -7,12 +7,13 @@ use tracing::Span;
 use tracing::field::Empty;
 
 use super::contained::{guarded, try_guarded};
+use super::reporter::{emit, logs_directly};
 use crate::types::request::LockSpec;
 use crate::types::token::Token;
 use crate::util::millis::millis_floor;
 
 /// The span that covers the wait for a lock and the critical section. If the subscriber panics, the
-/// call continues without the span.
+/// call continues without the span. A thread that is ending does not use the span either.
 #[derive(Default)]
 pub(crate) struct CallSpan(Option<Box<OpenSpan>>);
 
@@ -61,6 +62,11 @@ impl CallSpan {
         }))
     }
 
+    #[inline]
+    fn usable(&self) -> Option<&OpenSpan> {
+        self.0.as_deref().filter(|_| logs_directly())
+    }
+
     /// Records the outcome of the acquisition and the time waited. `token` is the token of the
     /// granted lease, which may differ from the token of the request.
     pub(crate) fn answered(&self, outcome: &'static str, token: Option<&Token>) {
@@ -68,7 +74,7 @@ impl CallSpan {
             span,
             since,
             recorded,
-        }) = self.0.as_deref()
+        }) = self.usable()
         {
             guarded(|| {
                 span.record("wait_ms", millis_floor(since.elapsed()));
@@ -99,8 +105,7 @@ impl CallSpan {
             }
         }
         let _exit = self
-            .0
-            .as_ref()
+            .usable()
             .map(|open| ExitSpan(&open.span, try_guarded(|| open.span.enter())));
         work()
     }
@@ -109,6 +114,6 @@ impl CallSpan {
 impl Drop for OpenSpan {
     fn drop(&mut self) {
         let span = std::mem::replace(&mut self.span, Span::none());
-        guarded(|| drop(span));
+        emit(|| drop(span));
     }
 }

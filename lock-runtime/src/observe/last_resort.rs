@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{fmt, thread};
 
-use crate::types::lease::LeaseState;
+use crate::types::request::LockSpec;
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -31,7 +31,7 @@ impl LossText {
     }
 
     /// Call this after the event. The line has no key, because a key can contain a customer's data.
-    pub(super) fn report_unless_recorded(&self, lease: &LeaseState) {
+    pub(super) fn report_unless_recorded(&self, lease: &LockSpec) {
         if self.is_recorded.get() || !lease.is_remote || IS_REPORTED.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -50,9 +50,8 @@ impl fmt::Display for LossText {
     }
 }
 
-/// Uses a separate thread, because the caller may be the thread that renews all other leases, and
-/// standard error may be locked or a full pipe. The caller waits briefly, because the process may be
-/// about to exit.
+/// Uses a separate thread, because the caller may be a thread of a runtime, and standard error may
+/// be locked or a full pipe. The caller waits briefly, because the process may be about to abort.
 fn write_to_stderr(line: String) {
     let (sender, written) = mpsc::channel();
     let write = move || sender.send(io::stderr().write_all(line.as_bytes()));

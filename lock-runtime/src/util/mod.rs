@@ -7,6 +7,7 @@ pub(crate) mod collections;
 pub(crate) mod cooperation;
 pub(crate) mod excerpt;
 pub(crate) mod exclusive;
+pub(crate) mod exit;
 pub(crate) mod millis;
 pub(crate) mod mutex;
 pub(crate) mod runtime;

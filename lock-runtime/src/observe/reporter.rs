@@ -1,0 +1,220 @@
+//! Decides which thread calls the subscriber, and runs the reporting thread.
+//!
+//! Two kinds of thread must not call a subscriber:
+//!
+//! - A manager's thread renews leases, and a subscriber can block, for example on a full pipe.
+//! - A thread that is ending may have destroyed the subscriber's thread-locals already.
+//!
+//! They queue their events for the process's reporting thread. Any other thread logs directly, with
+//! its own span and subscriber.
+
+use std::cell::Cell;
+use std::sync::{Condvar, Mutex, OnceLock};
+use std::time::Duration;
+use std::{process, thread};
+
+use tokio::sync::oneshot;
+use tracing::Level;
+use tracing::level_filters::LevelFilter;
+
+use super::contained::guarded;
+use crate::types::request::LockSpec;
+use crate::util::exit::{EventDelay, ExitDelay};
+use crate::util::mutex::{lock, unpoisoned};
+
+/// The limit of the queue. It has room for an outage in which 10,000 leases are lost together.
+const MAX_QUEUED: usize = 16_384;
+/// The thread ends after this long without an event, so that it does not outlive the managers.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// Thread-locals are destroyed in the reverse order of their first use, and every call uses this
+    /// one. So it is gone before a thread-local runtime drops the tasks that have made those calls.
+    static LOGS_DIRECTLY: Destructible = const { Destructible(Cell::new(true)) };
+}
+
+struct Destructible(Cell<bool>);
+
+impl Drop for Destructible {
+    // A thread-local without a destructor stays accessible while its thread ends.
+    fn drop(&mut self) {}
+}
+
+/// Makes the current thread queue its events from now on.
+pub(crate) fn queue_events_of_this_thread() {
+    LOGS_DIRECTLY.with(|logs| logs.0.set(false));
+}
+
+/// Lets the current thread notice later that it is ending.
+#[inline]
+pub(crate) fn watch_this_thread() {
+    logs_directly();
+}
+
+/// Returns `true` if the current thread may call the subscriber.
+#[inline]
+pub(super) fn logs_directly() -> bool {
+    LOGS_DIRECTLY.try_with(|logs| logs.0.get()) == Ok(true)
+}
+
+/// Runs `event` on a thread that may call the subscriber.
+pub(super) fn emit(event: impl FnOnce() + Send + 'static) {
+    if logs_directly() {
+        guarded(event);
+    } else {
+        Reporter::current().push(Box::new(event));
+    }
+}
+
+/// Like [`emit`], for an event that describes a lock. It is not queued if its level is disabled.
+#[inline]
+pub(super) fn emit_for(
+    level: Level,
+    spec: &LockSpec,
+    event: impl FnOnce(&LockSpec) + Send + 'static,
+) {
+    if logs_directly() {
+        guarded(|| event(spec));
+    } else if may_be_recorded(level) {
+        let spec = spec.clone();
+        Reporter::current().push(Box::new(move || event(&spec)));
+    }
+}
+
+/// Tells without calling the subscriber. If there is none, the `log` crate may get the event. A
+/// warning that is filtered out may still have to write to standard error.
+fn may_be_recorded(level: Level) -> bool {
+    let filter = LevelFilter::current();
+    filter == LevelFilter::OFF || level <= filter.max(LevelFilter::WARN)
+}
+
+/// Keeps the delay of a finished release until its events are logged.
+pub(crate) fn delay_exit_until_logged(delay: ExitDelay) {
+    if !logs_directly() {
+        Reporter::current().drop_when_logged(Box::new(delay.for_report()));
+    }
+}
+
+/// Waits until the events that are queued now have been logged.
+pub(crate) async fn queued_events_logged() {
+    let (sender, dropped) = oneshot::channel::<()>();
+    Reporter::current().drop_when_logged(Box::new(sender));
+    dropped.await.ok();
+}
+
+type Event = Box<dyn FnOnce() + Send>;
+
+/// What has been queued since the thread last emptied the queue.
+#[derive(Default)]
+struct Batch {
+    events: Vec<Event>,
+    /// The number of events that did not fit.
+    dropped: u64,
+    /// Dropping one of these ends a wait for the events.
+    waits: Vec<Box<dyn Send>>,
+    _exit_delay: EventDelay,
+}
+
+impl Batch {
+    fn log(self) {
+        self.events.into_iter().for_each(guarded);
+        if self.dropped > 0 {
+            guarded(|| {
+                tracing::warn!(
+                    target: "lock_runtime",
+                    outcome = "events_dropped",
+                    dropped = self.dropped,
+                    "events were dropped because the logger was blocked or too slow; the metrics still count them"
+                );
+            });
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    queued: Option<Batch>,
+    has_thread: bool,
+    /// The thread has taken a batch, and has not finished it.
+    is_logging: bool,
+}
+
+/// The queue and the reporting thread of one process.
+struct Reporter {
+    process: u32,
+    state: Mutex<State>,
+    has_work: Condvar,
+    /// Replaces this one in a forked child, which lacks the thread and may find `state` locked.
+    in_child: OnceLock<Box<Reporter>>,
+}
+
+impl Reporter {
+    fn current() -> &'static Self {
+        static FIRST: OnceLock<Reporter> = OnceLock::new();
+        let process = process::id();
+        let new = || Self {
+            process,
+            state: Mutex::default(),
+            has_work: Condvar::new(),
+            in_child: OnceLock::new(),
+        };
+        let mut reporter = FIRST.get_or_init(new);
+        while reporter.process != process {
+            reporter = reporter.in_child.get_or_init(|| Box::new(new()));
+        }
+        reporter
+    }
+
+    /// Queues an event, or logs it directly if the thread cannot be started.
+    fn push(&'static self, event: Event) {
+        let mut state = lock(&self.state);
+        if !state.has_thread {
+            let thread = thread::Builder::new().name("lock-reporter".to_owned());
+            if thread.spawn(|| self.run()).is_err() {
+                drop(state);
+                return guarded(event);
+            }
+            state.has_thread = true;
+        }
+        let batch = state.queued.get_or_insert_default();
+        if batch.events.len() < MAX_QUEUED {
+            batch.events.push(event);
+            self.has_work.notify_one();
+        } else {
+            batch.dropped += 1;
+            drop(state);
+            // It may own a span.
+            guarded(|| drop(event));
+        }
+    }
+
+    /// Drops `wait` once the queued events are logged, or immediately if the queue is full.
+    fn drop_when_logged(&self, wait: Box<dyn Send>) {
+        let mut state = lock(&self.state);
+        if state.is_logging || state.queued.is_some() {
+            let waits = &mut state.queued.get_or_insert_default().waits;
+            if waits.len() < MAX_QUEUED * 2 {
+                waits.push(wait);
+            }
+        }
+    }
+
+    fn run(&self) {
+        while let Some(batch) = self.next_batch() {
+            batch.log();
+        }
+    }
+
+    /// Returns `None` if the thread has been idle, and must end.
+    fn next_batch(&self) -> Option<Batch> {
+        let mut state = lock(&self.state);
+        state.is_logging = false;
+        let is_empty = |state: &mut State| state.queued.is_none();
+        let woken = (self.has_work).wait_timeout_while(state, IDLE_TIMEOUT, is_empty);
+        let (mut state, _) = unpoisoned(woken);
+        let batch = state.queued.take();
+        state.is_logging = batch.is_some();
+        state.has_thread = batch.is_some();
+        batch
+    }
+}
