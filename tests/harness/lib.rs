@@ -61,6 +61,8 @@ pub mod server;
 mod set_clock;
 pub mod slow_server;
 pub mod stopwatch;
+#[cfg(target_os = "linux")]
+pub mod thread_limit;
 pub mod tls;
 
 /// Compiles the manual's examples as doctests. `integration/readme.rs` checks that no page is

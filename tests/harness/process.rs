@@ -43,6 +43,11 @@ pub fn is_alone() -> bool {
 ///
 /// If the test fails in the child process, or if this is not called on a test's thread.
 pub async fn ran_in_separate_process() -> bool {
+    ran_in_separate_process_with(&[]).await
+}
+
+/// Like [`ran_in_separate_process`], with these environment variables.
+pub(crate) async fn ran_in_separate_process_with(variables: &[(&str, &str)]) -> bool {
     if is_alone() {
         return false;
     }
@@ -50,7 +55,7 @@ pub async fn ran_in_separate_process() -> bool {
     let name = thread
         .name()
         .expect("the thread of a test has the test's name");
-    let child = Process::of_this_test(&format!("crate::{name}"), &[]);
+    let child = Process::of_this_test(&format!("crate::{name}"), variables);
     let ended = child.wait(CHILD_TEST_TIMEOUT).await;
     assert!(
         ended.success(),

@@ -7,7 +7,7 @@ use tracing::Span;
 use tracing::field::Empty;
 
 use super::contained::{guarded, try_guarded};
-use super::reporter::{emit, logs_directly};
+use super::reporter::{logs_directly, run_or_queue};
 use crate::types::request::LockSpec;
 use crate::types::token::Token;
 use crate::util::millis::millis_floor;
@@ -114,6 +114,6 @@ impl CallSpan {
 impl Drop for OpenSpan {
     fn drop(&mut self) {
         let span = std::mem::replace(&mut self.span, Span::none());
-        emit(|| drop(span));
+        run_or_queue(|| drop(span));
     }
 }

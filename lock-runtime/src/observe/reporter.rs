@@ -13,13 +13,14 @@ use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::Duration;
 use std::{process, thread};
 
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
 use super::contained::guarded;
 use crate::types::request::LockSpec;
-use crate::util::exit::{EventDelay, ExitDelay};
+use crate::util::exit::{self, EventDelay, ExitDelay};
 use crate::util::mutex::{lock, unpoisoned};
 
 /// The limit of the queue. It has room for an outage in which 10,000 leases are lost together.
@@ -30,7 +31,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 thread_local! {
     /// Thread-locals are destroyed in the reverse order of their first use, and every call uses this
     /// one. So it is gone before a thread-local runtime drops the tasks that have made those calls.
-    static LOGS_DIRECTLY: Destructible = const { Destructible(Cell::new(true)) };
+    static RENEWS_LEASES: Destructible = const { Destructible(Cell::new(false)) };
 }
 
 struct Destructible(Cell<bool>);
@@ -42,7 +43,7 @@ impl Drop for Destructible {
 
 /// Makes the current thread queue its events from now on.
 pub(crate) fn queue_events_of_this_thread() {
-    LOGS_DIRECTLY.with(|logs| logs.0.set(false));
+    RENEWS_LEASES.with(|renews| renews.0.set(true));
 }
 
 /// Lets the current thread notice later that it is ending.
@@ -54,26 +55,38 @@ pub(crate) fn watch_this_thread() {
 /// Returns `true` if the current thread may call the subscriber.
 #[inline]
 pub(super) fn logs_directly() -> bool {
-    LOGS_DIRECTLY.try_with(|logs| logs.0.get()) == Ok(true)
+    RENEWS_LEASES.try_with(|renews| renews.0.get()) == Ok(false)
 }
 
-/// Runs `event` on a thread that may call the subscriber.
+/// Also detects a thread that has made no call itself, and only drops a guard with its runtime. That
+/// costs too much for the events of every call.
+fn is_ending() -> bool {
+    RENEWS_LEASES.try_with(|_| ()).is_err()
+        || Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
+}
+
+/// Runs `event`, which logs a warning or an error, on a thread that may call the subscriber.
 pub(super) fn emit(event: impl FnOnce() + Send + 'static) {
-    if logs_directly() {
-        guarded(event);
-    } else {
+    if is_ending() {
         Reporter::current().push(Box::new(event));
+        // Whoever joins this thread may look for the event.
+        exit::wait_for_events();
+    } else {
+        run_or_queue(event);
     }
 }
 
-/// Like [`emit`], for an event that describes a lock. It is not queued if its level is disabled.
+/// Like [`emit`], for an event of any level that describes a lock.
 #[inline]
 pub(super) fn emit_for(
     level: Level,
     spec: &LockSpec,
     event: impl FnOnce(&LockSpec) + Send + 'static,
 ) {
-    if logs_directly() {
+    if level <= Level::WARN {
+        let spec = spec.clone();
+        emit(move || event(&spec));
+    } else if logs_directly() {
         guarded(|| event(spec));
     } else if may_be_recorded(level) {
         let spec = spec.clone();
@@ -81,11 +94,19 @@ pub(super) fn emit_for(
     }
 }
 
-/// Tells without calling the subscriber. If there is none, the `log` crate may get the event. A
-/// warning that is filtered out may still have to write to standard error.
+/// Like [`emit`], but never waits for the reporting thread.
+pub(super) fn run_or_queue(event: impl FnOnce() + Send + 'static) {
+    if logs_directly() {
+        guarded(event);
+    } else {
+        Reporter::current().push(Box::new(event));
+    }
+}
+
+/// Tells without calling the subscriber. If there is none, the `log` crate may get the event.
 fn may_be_recorded(level: Level) -> bool {
     let filter = LevelFilter::current();
-    filter == LevelFilter::OFF || level <= filter.max(LevelFilter::WARN)
+    filter == LevelFilter::OFF || level <= filter
 }
 
 /// Keeps the delay of a finished release until its events are logged.

@@ -27,7 +27,7 @@ const EVENT_LIMIT: Duration = Duration::from_millis(50);
 const POLL: Duration = Duration::from_millis(1);
 
 static OPEN: OpenWork = OpenWork::new();
-static EVENTS: Count = Count::new();
+static EVENTS: OpenEvents = OpenEvents::new();
 static HAS_LOST_LEASE: AtomicBool = AtomicBool::new(false);
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 
@@ -40,7 +40,7 @@ impl Drop for ThreadWork {
     fn drop(&mut self) {
         // Windows runs this under the loader lock, which blocks the start and end of other threads.
         if cfg!(unix) {
-            self.0.wait();
+            self.0.wait(&self.0.reporting);
         }
     }
 }
@@ -113,7 +113,7 @@ impl Default for EventDelay {
 
 impl Drop for EventDelay {
     fn drop(&mut self) {
-        EVENTS.remove(self.process);
+        EVENTS.queued.remove(self.process);
     }
 }
 
@@ -131,21 +131,12 @@ fn register_handler() {
 }
 
 extern "C" fn wait_for_open_work() {
-    static HAS_WAITED: AtomicBool = AtomicBool::new(false);
-    let began = Instant::now();
-    OPEN.wait();
-    // A handler that was registered twice must not wait twice.
-    if !HAS_WAITED.swap(true, SeqCst) {
-        let limit = LIMIT.saturating_sub(began.elapsed()).min(EVENT_LIMIT);
-        wait_while(limit.saturating_sub(POLL), || EVENTS.any(process::id()));
-    }
+    OPEN.wait(&EVENTS.queued);
 }
 
-fn wait_while(limit: Duration, condition: impl Fn() -> bool) {
-    let began = Instant::now();
-    while began.elapsed() < limit && condition() {
-        thread::sleep(POLL);
-    }
+/// Blocks until the queued events are logged, or for at most [`EVENT_LIMIT`].
+pub(crate) fn wait_for_events() {
+    OpenWork::new().wait(&EVENTS.queued);
 }
 
 /// Reads the system clock, because an `Instant` does not fit into an atomic.
@@ -177,11 +168,18 @@ impl OpenWork {
         self.running.add(process);
     }
 
-    fn wait(&self) {
+    /// Also waits for `events`, while the logger has time left.
+    fn wait(&self, events: &Count) {
+        let (began, process) = (Instant::now(), process::id());
         // Other threads can keep adding work, and the system clock can jump.
-        wait_while(LIMIT, || {
-            self.is_worth_waiting_for(process::id(), unix_millis())
-        });
+        while began.elapsed() < LIMIT {
+            let now = unix_millis();
+            let awaits_logger = events.any(process) && EVENTS.has_time_left(now);
+            if !awaits_logger && !self.is_worth_waiting_for(process, now) {
+                return;
+            }
+            thread::sleep(POLL);
+        }
     }
 
     /// Work that is older than [`LIMIT`] can last a whole ttl, because its server does not reply.
@@ -189,6 +187,37 @@ impl OpenWork {
         let is_reporting = || self.reporting.any(process) && !HAS_LOST_LEASE.load(SeqCst);
         (self.running.any(process) || is_reporting())
             && Duration::from_millis(now.saturating_sub(self.latest.load(SeqCst))) <= LIMIT
+    }
+}
+
+/// The [`EventDelay`]s of the process.
+struct OpenEvents {
+    queued: Count,
+    /// When the first wait for these events began, in Unix milliseconds, or zero. Threads that end
+    /// one after another, and then the process, share one [`EVENT_LIMIT`].
+    awaited_since: AtomicU64,
+}
+
+impl OpenEvents {
+    const fn new() -> Self {
+        Self {
+            queued: Count::new(),
+            awaited_since: AtomicU64::new(0),
+        }
+    }
+
+    fn add(&self, process: u32) {
+        if !self.queued.any(process) {
+            self.awaited_since.store(0, SeqCst);
+        }
+        self.queued.add(process);
+    }
+
+    /// Returns `true` if another poll ends within the limit, which starts with the first call.
+    fn has_time_left(&self, now: u64) -> bool {
+        let started = self.awaited_since.compare_exchange(0, now, SeqCst, SeqCst);
+        let since = started.err().unwrap_or(now);
+        Duration::from_millis(now.abs_diff(since)) + POLL < EVENT_LIMIT
     }
 }
 
@@ -249,6 +278,21 @@ mod tests {
         assert!(work.is_worth_waiting_for(PARENT, 2_000), "one is open");
         work.running.remove(PARENT);
         assert!(!work.is_worth_waiting_for(PARENT, 2_000), "none is open");
+    }
+
+    /// Guarantee 1.
+    #[test]
+    fn waits_for_a_blocked_logger_share_one_limit_of_50_ms() {
+        let events = OpenEvents::new();
+        events.add(PARENT);
+        assert!(events.has_time_left(1_000) && events.has_time_left(1_048));
+        events.add(PARENT);
+        assert!(!events.has_time_left(1_049), "nothing has been logged");
+
+        events.queued.remove(PARENT);
+        events.queued.remove(PARENT);
+        events.add(PARENT);
+        assert!(events.has_time_left(2_000), "the logger has caught up");
     }
 
     /// Guarantee 3.

@@ -24,12 +24,33 @@ thread_local! {
     static RUNTIME: Runtime = Builder::new_current_thread().enable_all().build().unwrap();
 }
 
-#[redis_lock(key = "import", ttl = TTL, manager = locks)]
-async fn overrun(locks: LockManager, is_lost: oneshot::Sender<()>) -> Result<(), LockError> {
+/// Outlives the ttl, and then waits to be dropped.
+async fn overrun(is_lost: oneshot::Sender<()>) -> Result<(), LockError> {
     tracing::info!("this creates the logger's thread-local");
     tokio::time::sleep(TTL).await;
     is_lost.send(()).unwrap();
     pending().await
+}
+
+#[redis_lock(key = key, ttl = TTL, manager = locks)]
+async fn import(locks: LockManager, key: &str, lost: oneshot::Sender<()>) -> Result<(), LockError> {
+    overrun(lost).await
+}
+
+/// Runs a task in [`RUNTIME`] on a new thread, which ends when the task has lost its lock.
+async fn end_thread_during<F>(task: impl FnOnce(oneshot::Sender<()>) -> F)
+where
+    F: Future<Output = Result<(), LockError>> + Send + 'static,
+{
+    let (sender, is_lost) = oneshot::channel();
+    let task = task(sender);
+    let thread = thread::spawn(|| {
+        RUNTIME.with(|runtime| {
+            runtime.spawn(task);
+            runtime.block_on(is_lost).unwrap();
+        });
+    });
+    spawn_blocking(|| thread.join()).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -43,20 +64,33 @@ async fn events_of_an_ending_thread_are_logged() {
         HAS_PANICKED.store(true, Ordering::SeqCst);
         eprintln!("{panic}");
     }));
-    let (_server, managers) = both().await;
-    for (locks, loss) in managers.into_iter().zip(["deadline", "expired"]) {
-        let thread = thread::spawn(|| {
-            let (sender, is_lost) = oneshot::channel();
-            RUNTIME.with(|runtime| {
-                runtime.spawn(overrun(locks, sender));
-                runtime.block_on(is_lost).unwrap();
-            });
-        });
-        spawn_blocking(|| thread.join()).await.unwrap().unwrap();
-        assert!(!HAS_PANICKED.load(Ordering::SeqCst), "{loss}");
-        logger::wait_for(&outcome(loss)).await;
+    let (_server, [redis, memory]) = both().await;
+    end_thread_during(|lost| import(redis.clone(), "redis", lost)).await;
+    end_thread_during(|lost| import(memory, "memory", lost)).await;
+    let guard = redis.lock("moved", TTL).await.unwrap();
+    end_thread_during(async move |lost| {
+        let _guard = guard;
+        overrun(lost).await
+    })
+    .await;
+
+    assert!(!HAS_PANICKED.load(Ordering::SeqCst));
+    for (key, name) in [
+        ("lock:redis", "deadline"),
+        ("lock:redis", "body_cancelled"),
+        ("lock:memory", "expired"),
+        ("lock:moved", "deadline"),
+    ] {
+        eventually(
+            format!("{name} is logged for {key}"),
+            PATIENCE,
+            async || {
+                let lines = logger::lines_with(&outcome(name));
+                lines.iter().any(|line| line.contains(key))
+            },
+        )
+        .await;
     }
-    logger::wait_for(&outcome("body_cancelled")).await;
 }
 
 #[tokio::test]

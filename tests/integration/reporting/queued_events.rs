@@ -78,6 +78,9 @@ async fn thread_that_ends_waits_for_the_event_of_its_release() {
     logger::set_delay(SLOW_LINE);
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
+    // The loss of an in-memory lock, as in another test, does not shorten the wait.
+    let memory = LockManager::in_memory();
+    memory.lock("short", SLOW_LINE).await.unwrap().lost().await;
     for run in 1..=RUNS {
         let guard = overwritten(&locks, &server).await;
         let began = Instant::now();
@@ -105,12 +108,20 @@ async fn program() {
         drop(other);
         process::exit(0);
     }
-    logger::set_blocked(case == "blocked logger");
+    logger::set_blocked(case.starts_with("blocked"));
     logger::set_delay(Duration::from_millis(15));
-    let leader = lost(&locks, &url, "leader").await;
-    if case == "blocked logger" {
-        // The manager's thread reports both releases, because this runtime is not driven any more.
-        drop((leader, other));
+    let leader = if case == "blocked after the deadline" {
+        let guard = locks.lock("leader", Duration::from_secs(1)).await.unwrap();
+        eventually("the lease expires", PATIENCE, async || guard.is_lost()).await;
+        guard
+    } else {
+        lost(&locks, &url, "leader").await
+    };
+    // The manager's thread reports these releases, because this runtime is not driven any more.
+    match case.as_str() {
+        "blocked after a renewal" => drop((leader, other)),
+        "blocked after the deadline" => drop(other),
+        _ => {}
     }
     println!("exiting");
     process::exit(0);
@@ -144,9 +155,11 @@ async fn exit_waits_for_the_events_of_releases_and_renewals() {
 /// The holder's work continues beside the next holder for as long as the exit waits (guarantee 1).
 #[tokio::test]
 async fn blocked_logger_hardly_delays_the_exit_after_a_lost_lease() {
-    let exits = exits("blocked logger").await;
-    let is_prompt = |(took, _): &(Duration, bool)| *took < EXIT_LIMIT * 3 / 4;
-    assert!(exits.iter().any(is_prompt), "{exits:?}");
+    for case in ["blocked after a renewal", "blocked after the deadline"] {
+        let exits = exits(case).await;
+        let is_prompt = |(took, _): &(Duration, bool)| *took < EXIT_LIMIT * 3 / 4;
+        assert!(exits.iter().any(is_prompt), "{case}: {exits:?}");
+    }
 }
 
 #[tokio::test]
@@ -214,4 +227,23 @@ async fn forked_child_logs_although_its_parent_is_blocked() {
         Fork::Child => process::exit(thread::spawn(child).join().is_err().into()),
     });
     assert_eq!(status.await.unwrap(), 0);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn managers_thread_logs_directly_if_no_thread_can_be_started() {
+    use tests::thread_limit::{NoMoreThreads, ran_with_large_stacks};
+
+    if ran_with_large_stacks().await {
+        return;
+    }
+    logger::install(Level::INFO);
+    let server = RedisServer::start().await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let lock = locks.lock("import", Duration::from_secs(3));
+    let guard = lock.renew().await.unwrap();
+    let _no_more_threads = NoMoreThreads::begin();
+    server.del(guard.key()).await;
+    let line = logger::wait_for(&outcome("gone")).await;
+    assert!(line.contains("lock-runtime"), "{line}");
 }

@@ -796,6 +796,7 @@ mod logging {
             .await;
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
         later.release().await;
+        locks.shutdown(PATIENCE).await.unwrap();
         assert_eq!(losses(&events.for_key("once:renewed").events()), ["gone"]);
     }
 

@@ -227,11 +227,10 @@ mod retries {
         // The `not_renewed` event includes the cause. The `renewal_failed` event is logged once,
         // not at each retry.
         assert_eq!(lost.field("error"), "LOADING Redis is loading");
-        let failures = events.events();
-        let failures: Vec<_> = failures
-            .iter()
-            .filter(|event| event.field("outcome") == "renewal_failed")
-            .collect();
+        let is_failure = |event: &events::Event| event.field("outcome") == "renewal_failed";
+        events.wait_for(is_failure).await;
+        let mut failures = events.events();
+        failures.retain(is_failure);
         assert_eq!(failures.len(), 1, "{failures:?}");
         assert_eq!(
             (failures[0].level, failures[0].field("error")),
