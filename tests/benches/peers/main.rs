@@ -192,7 +192,7 @@ fn main() -> ExitCode {
         );
         return ExitCode::from(2);
     };
-    let bench = Flavour::CurrentThread.run(prepare(&options));
+    let bench = Flavour::CurrentThread.run(prepare(options.clone()));
     if bench.quick {
         println!("Quick run: only the counts are meaningful, not the timings.\n");
     }
@@ -208,6 +208,7 @@ fn main() -> ExitCode {
     }
 }
 
+#[derive(Clone)]
 struct Options {
     quick: bool,
     seed: u64,
@@ -263,7 +264,7 @@ impl Options {
     }
 }
 
-async fn prepare(options: &Options) -> Bench {
+async fn prepare(options: Options) -> Bench {
     tests::events::disable_callsites();
     let server = RedisServer::start().await;
     let release = release_script(&server).await;
@@ -283,7 +284,7 @@ async fn prepare(options: &Options) -> Bench {
         quick: options.quick,
         seed: options.seed,
         seeds: options.seeds,
-        cases: options.cases.clone(),
+        cases: options.cases,
     }
 }
 
