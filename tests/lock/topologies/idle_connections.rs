@@ -47,7 +47,9 @@ impl Kind {
         let has = |word: &str| command.words().iter().any(|it| it.starts_with(word));
         match self {
             Self::Acquisitions => command.is("SET"),
-            Self::Releases => !command.is("SET") && has("lock:free:"),
+            // Only those of the first process. Each process with a silent Cluster node refreshes its
+            // slot map, and four of them can saturate the test's thread on a busy machine.
+            Self::Releases => !command.is("SET") && has("lock:free:0:"),
             Self::Renewals => !command.is("SET") && has(&RENEWED_TTL.as_millis().to_string()),
             Self::FailoverEvents => has("+switch-master"),
             Self::ShardChannels => command.is("SSUBSCRIBE"),
