@@ -29,6 +29,9 @@ pub(crate) trait RequestLog: Sync {
     /// Removes all attempts on this connection.
     fn resolve_all(&self, _connection: &Connection) {}
 
+    /// Records that an attempt got an error reply that does not show whether it was executed.
+    fn note_unclear_error(&self) {}
+
     /// Returns `true` if an attempt has no reply and may have been executed.
     fn has_unresolved(&self) -> bool {
         false

@@ -40,14 +40,20 @@ async fn make_calls(locks: &LockManager, tag: &str) {
     }
 }
 
-/// Guarantee 13, guarantee 3.
-async fn assert_cleanups_are_paced(locks: &LockManager, proxy: &Proxy, server: &RedisServer) {
+/// Guarantee 13, guarantee 3. A call itself sends `per_call` commands. All cleanups together must
+/// send less than one more for each call.
+async fn assert_cleanups_are_paced(
+    locks: &LockManager,
+    proxy: &Proxy,
+    server: &RedisServer,
+    per_call: usize,
+) {
     begin_outage(proxy);
     drop(proxy.take_commands());
     make_calls(locks, "order").await;
     let commands = proxy.commands().len();
     assert!(
-        commands <= 4 * CALLS,
+        commands < (per_call + 1) * CALLS,
         "{commands} commands for {CALLS} calls"
     );
     assert!(server.keys("lock:*").await.len() > CALLS / 2);
@@ -63,7 +69,7 @@ async fn assert_cleanups_are_paced(locks: &LockManager, proxy: &Proxy, server: &
 #[tokio::test]
 async fn outage_costs_few_commands_per_call_and_leaves_no_key() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    assert_cleanups_are_paced(&locks, &proxy, &server).await;
+    assert_cleanups_are_paced(&locks, &proxy, &server, 1).await;
 }
 
 #[tokio::test]
@@ -72,7 +78,7 @@ async fn outage_costs_few_commands_per_call_on_a_user_supplied_connection() {
     server.load_scripts().await;
     let proxy = Proxy::start(server.port());
     let connection = patient_connection(&redis::Client::open(proxy.url()).unwrap()).await;
-    assert_cleanups_are_paced(&patient().build_on(connection), &proxy, &server).await;
+    assert_cleanups_are_paced(&patient().build_on(connection), &proxy, &server, 1).await;
 }
 
 #[tokio::test]
@@ -80,7 +86,7 @@ async fn outage_of_a_quorum_server_costs_few_commands_per_call() {
     let quorum = QuorumSet::start(3).await;
     let proxies = quorum.proxies();
     let locks = patient().connect(&url_through(&proxies)).await.unwrap();
-    assert_cleanups_are_paced(&locks, &proxies[1], &quorum.servers()[1]).await;
+    assert_cleanups_are_paced(&locks, &proxies[1], &quorum.servers()[1], 2).await;
 }
 
 /// Makes a call whose cleanup on this server succeeds only when it is retried. Behind the backlog of

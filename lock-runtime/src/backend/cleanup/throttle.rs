@@ -18,9 +18,9 @@ use crate::util::collections::LiveMap;
 use crate::util::mutex::lock;
 
 /// The most retries in flight. More would delay new calls on a server that has just recovered.
-const RETRY_PERMITS: usize = 16;
+const RETRY_PERMITS: usize = 8;
 /// The interval at which the permits of failed retries return.
-const RETRY_INTERVAL: Duration = Duration::from_millis(125);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A separate [`Throttle`] for each server of a backend, so that one that is down cannot delay the
 /// cleanup on the others.
@@ -70,7 +70,7 @@ impl Throttle {
         self.undos.acquire().await.ok()
     }
 
-    /// Waits until an undo that has failed may be retried.
+    /// Waits until an undo may follow a request or an undo that has failed.
     pub(super) async fn retry_permit(self: Arc<Self>) -> Option<RetryPermit> {
         let permit = Arc::clone(&self.retries).acquire_owned().await.ok()?;
         Some(RetryPermit {

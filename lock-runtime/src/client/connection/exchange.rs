@@ -91,7 +91,11 @@ impl<'a> Exchange<'a> {
                 // copy.
                 let covers_all_copies =
                     !self.connection.may_resend() || error::classify(error) == ErrorClass::Refused;
-                covers_all_copies && error::has_changed_nothing(error)
+                let is_clear = covers_all_copies && error::has_changed_nothing(error);
+                if !is_clear {
+                    self.log.note_unclear_error();
+                }
+                is_clear
             }
             Err(_) => false,
         };

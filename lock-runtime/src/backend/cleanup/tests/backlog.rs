@@ -7,7 +7,15 @@ use super::*;
 use crate::backend::tests::Refusing;
 
 async fn clean_up(backend: &dyn Backend, throttles: &Throttles, request: Settles) {
-    let in_doubt = InDoubt::default();
+    clean_up_in(&InDoubt::default(), backend, throttles, request).await;
+}
+
+async fn clean_up_in(
+    in_doubt: &InDoubt,
+    backend: &dyn Backend,
+    throttles: &Throttles,
+    request: impl SentRequest + 'static,
+) {
     in_doubt.sent(Arc::new(request)).unwrap();
     let cleanup = Cleanup {
         throttles,
@@ -19,7 +27,7 @@ async fn clean_up(backend: &dyn Backend, throttles: &Throttles, request: Settles
         retention: &|| Duration::ZERO,
         on_sufficient: &|| (),
     };
-    cleanup.run(&in_doubt).await;
+    cleanup.run(in_doubt).await;
 }
 
 /// Runs `count` cleanups, which start `interval` apart, and returns when all of them have ended.
@@ -42,6 +50,11 @@ async fn backlog(
     join_all((0..count).map(&cleanup)).await;
 }
 
+/// Takes the permits for retries, as a backlog does.
+fn all_permits(throttles: &Throttles) -> Vec<RetryPermit> {
+    std::iter::from_fn(|| throttles.of(0).retry_permit().now_or_never()?).collect()
+}
+
 /// Guarantee 5: a cleanup that waits for its retry still ends after one ttl.
 #[tokio::test(start_paused = true)]
 async fn retries_have_a_fixed_rate_however_long_the_outage_lasts() {
@@ -55,7 +68,7 @@ async fn retries_have_a_fixed_rate_however_long_the_outage_lasts() {
         backlog(&server, 3_000, SECOND / 100, (outcome, Duration::ZERO)).await;
         assert_eq!(began.elapsed().as_secs(), 39, "{outcome:?}");
         let retries = server.requests() - first_undos;
-        assert!((300..=340).contains(&retries), "{outcome:?}: {retries}");
+        assert!((150..=170).contains(&retries), "{outcome:?}: {retries}");
     }
 }
 
@@ -85,7 +98,7 @@ async fn backlog_is_undone_as_soon_as_a_retry_succeeds() {
         let undone = lock(&backend.undone);
         assert_eq!(undone.len(), 1_040, "{stall:?}");
         let last_failure = undone[39].0;
-        assert!(undone[1_039].0 <= last_failure + SECOND / 4, "{stall:?}");
+        assert!(undone[1_039].0 <= last_failure + SECOND / 2, "{stall:?}");
     }
 }
 
@@ -94,13 +107,50 @@ async fn backlog_is_undone_as_soon_as_a_retry_succeeds() {
 async fn request_that_is_settled_during_the_wait_for_a_retry_is_undone_immediately() {
     let (backend, _) = Scripted::start(&[Reply::Timeout; 1_000]);
     let throttles = Throttles::new(128);
-    let mut permits = Vec::new();
-    while let Some(permit) = throttles.of(0).retry_permit().now_or_never() {
-        permits.push(permit);
-    }
+    let _permits = all_permits(&throttles);
     let request = Settles::after(Settled::Answered, SECOND * 5);
     clean_up(&*backend, &throttles, request).await;
     let undone = lock(&backend.undone);
     let times: Vec<_> = undone.iter().map(|(at, _)| *at).collect();
     assert_eq!(times, [SECOND * 2, SECOND * 5]);
+}
+
+/// Guarantee 3, guarantee 5: the wait only postpones the first undo, and not the end of the cleanup.
+#[tokio::test(start_paused = true)]
+async fn first_undo_waits_only_after_an_error_reply_and_behind_a_backlog() {
+    struct Recorded(Arc<Mutex<Option<Instant>>>);
+
+    impl SentRequest for Recorded {
+        fn settle<'a>(&'a self, _: &'a LockTarget, _: Duration) -> BoxFuture<'a, Settled> {
+            *lock(&self.0) = Some(Instant::now());
+            Box::pin(async { Settled::UndoFailed })
+        }
+    }
+
+    for (has_failed, has_backlog, wait) in [
+        (true, true, TTL),
+        (true, false, Duration::ZERO),
+        (false, true, Duration::ZERO),
+    ] {
+        let (throttles, in_doubt) = (Throttles::new(128), InDoubt::default());
+        let _permits = has_backlog.then(|| all_permits(&throttles));
+        if has_failed {
+            in_doubt.failed();
+        }
+        let (began, sent) = (Instant::now(), Arc::default());
+        let request = Recorded(Arc::clone(&sent));
+        clean_up_in(&in_doubt, &Refusing::default(), &throttles, request).await;
+        assert_eq!(*lock(&sent), Some(began + wait));
+        assert_eq!(began.elapsed().as_secs(), TTL.as_secs());
+    }
+}
+
+/// A connection can close while a whole backlog waits for its first undos.
+#[tokio::test(start_paused = true)]
+async fn undo_is_not_repeated_if_the_connection_closes_after_the_error_reply() {
+    let ((backend, _), in_doubt) = (Scripted::start(&[Reply::Gone; 9]), InDoubt::default());
+    in_doubt.failed();
+    let request = Settles::after(Settled::ConnectionEnded, Duration::ZERO);
+    clean_up_in(&in_doubt, &*backend, &Throttles::new(1), request).await;
+    assert_eq!(lock(&backend.undone).len(), 1);
 }
