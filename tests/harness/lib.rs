@@ -43,6 +43,7 @@ pub mod calls;
 pub mod clients;
 pub mod clock;
 pub mod cluster;
+mod error_proxy;
 pub mod events;
 mod feed;
 pub mod history;

@@ -8,6 +8,7 @@ use tests::availability::{Calls, Scenario, Topology};
 /// Returns each case with its name.
 pub(crate) fn all() -> Vec<(&'static str, Scenario)> {
     let mut cases = standalone();
+    cases.extend(behind_an_error_proxy());
     cases.extend(other_topologies());
     cases
 }
@@ -77,6 +78,17 @@ fn standalone() -> Vec<(&'static str, Scenario)> {
             "standalone/slowdown-5s-renewed",
             renewed(new(Slowdown(0.25), 5)),
         ),
+    ]
+}
+
+fn behind_an_error_proxy() -> Vec<(&'static str, Scenario)> {
+    let new = |fault, seconds| Scenario {
+        has_error_proxy: true,
+        ..spread(Scenario::new(fault, seconds))
+    };
+    vec![
+        ("error-proxy/restart-5s", new(Restart, 5)),
+        ("error-proxy/slowdown-5s", new(Slowdown(0.25), 5)),
     ]
 }
 
@@ -157,7 +169,7 @@ fn quorum(scenario: Scenario) -> Scenario {
 }
 
 /// Divides the capacity, call rate, managers and leases by three, so that a scenario with three
-/// servers needs as much CPU time as one with a single server.
+/// servers or a second proxy needs no more CPU time than one with a single server.
 fn spread(scenario: Scenario) -> Scenario {
     Scenario {
         capacity: scenario.capacity / 3.0,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tests::availability::{Measurement, Scenario};
+use tests::availability::{Measurement, Period, Scenario};
 
 const RECOVERY_MARGIN: Duration = Duration::from_secs(2);
 const MAX_AMPLIFICATION: f64 = 1.2;
@@ -34,8 +34,9 @@ pub(crate) const COLUMNS: [&str; 8] = [
 
 pub(crate) const LEGEND: &str = "\
 Figures in parentheses are the control's. Succeeded, Commands and Bytes cover the 15 s after the fault; the last two are
-per call, relative to the time before it. Connections: opened in the first + second half of the fault + after it.
-Orphans: once the servers have caught up, then after cleanup.";
+per call, relative to the time before it, and behind an error proxy they include the fault.
+Connections: opened in the first + second half of the fault + after it.
+Orphans: once the servers have caught up (behind an error proxy, after 15 s), then after cleanup.";
 
 pub(crate) struct Comparison {
     pub(crate) scenario: Scenario,
@@ -155,12 +156,27 @@ impl Comparison {
         misses
     }
 
+    /// Returns the period whose traffic is compared with the normal one. Behind an error proxy, it
+    /// includes the fault: the calls of that time are sent too, and their cleanups follow later.
+    fn compared(&self) -> Period {
+        let Measurement { fault, after, .. } = self.library;
+        if !self.scenario.has_error_proxy {
+            return after;
+        }
+        let periods = [fault[0], fault[1], after];
+        Period {
+            length: periods.iter().map(|period| period.length).sum(),
+            calls: periods.iter().map(|period| period.calls).sum(),
+            traffic: periods.iter().map(|period| period.traffic).sum(),
+        }
+    }
+
     fn command_ratio(&self) -> f64 {
-        self.library.after.commands_per_call() / self.library.normal.commands_per_call()
+        self.compared().commands_per_call() / self.library.normal.commands_per_call()
     }
 
     fn byte_ratio(&self) -> f64 {
-        self.library.after.bytes_per_call() / self.library.normal.bytes_per_call()
+        self.compared().bytes_per_call() / self.library.normal.bytes_per_call()
     }
 }
 

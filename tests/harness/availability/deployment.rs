@@ -6,6 +6,7 @@ use lock_runtime::LockManager;
 
 use super::{Fault, Scenario, Topology};
 use crate::cluster::ClusterSet;
+use crate::error_proxy::ErrorProxy;
 use crate::quorum::{QuorumSet, url_of};
 use crate::sentinels::SentinelSet;
 use crate::server::RedisServer;
@@ -16,6 +17,8 @@ use crate::slow_server::{SlowServer, Traffic};
 const UNLIMITED: f64 = 1e9;
 
 pub(super) struct Deployment {
+    /// One in front of each of the `proxies`, or none.
+    error_proxies: Vec<ErrorProxy>,
     proxies: Vec<SlowServer>,
     servers: Servers,
 }
@@ -58,29 +61,47 @@ impl Deployment {
         for server in servers.primaries() {
             proxies.push(SlowServer::start(server.port(), UNLIMITED).await);
         }
-        Self { proxies, servers }
+        let error_proxies = proxies
+            .iter()
+            .filter(|_| scenario.has_error_proxy)
+            .map(|proxy| ErrorProxy::start(proxy.port()))
+            .collect();
+        Self {
+            error_proxies,
+            proxies,
+            servers,
+        }
+    }
+
+    /// Returns the port through which clients reach each server.
+    fn ports(&self) -> Vec<u16> {
+        if self.error_proxies.is_empty() {
+            self.proxies.iter().map(SlowServer::port).collect()
+        } else {
+            self.error_proxies.iter().map(ErrorProxy::port).collect()
+        }
     }
 
     /// Returns the URL of each proxy. In a Cluster, they are in the order of their slots.
     pub(super) fn urls(&self) -> Vec<String> {
-        self.proxies.iter().map(SlowServer::url).collect()
+        let url = |port| url_of("redis", [port]);
+        self.ports().into_iter().map(url).collect()
     }
 
     /// Connects a manager with default settings through the proxies.
     pub(super) async fn manager(&self) -> LockManager {
-        let ports = || self.proxies.iter().map(SlowServer::port);
         let url = match &self.servers {
-            Servers::Standalone(_) => self.proxies[0].url(),
+            Servers::Standalone(_) => url_of("redis", self.ports()),
             Servers::Sentinel(set) => set.url(),
-            Servers::Cluster(_) => url_of("redis+cluster", ports()),
-            Servers::Quorum(_) => url_of("redis+quorum", ports()),
+            Servers::Cluster(_) => url_of("redis+cluster", self.ports()),
+            Servers::Quorum(_) => url_of("redis+quorum", self.ports()),
         };
         let proxy_of: HashMap<u16, u16> = self
             .servers
             .primaries()
             .iter()
             .map(RedisServer::port)
-            .zip(ports())
+            .zip(self.ports())
             .collect();
         let builder = LockManager::builder().address_map(move |host, port| {
             (
@@ -134,8 +155,16 @@ impl Deployment {
         }
     }
 
+    /// Returns the traffic that clients have sent, and its cost to the servers.
     pub(super) fn traffic(&self) -> Traffic {
-        self.proxies.iter().map(SlowServer::traffic).sum()
+        let at_servers: Traffic = self.proxies.iter().map(SlowServer::traffic).sum();
+        if self.error_proxies.is_empty() {
+            return at_servers;
+        }
+        Traffic {
+            cost: at_servers.cost,
+            ..self.error_proxies.iter().map(ErrorProxy::traffic).sum()
+        }
     }
 
     pub(super) fn largest_backlog(&self) -> f64 {

@@ -83,7 +83,7 @@ pub struct Measurement {
     /// The number of renewed leases that were lost.
     pub lost_leases: usize,
     /// The number of keys without a holder, counted once the servers had worked off their backlog,
-    /// or at the end of the run if they never did.
+    /// or at the end of the run if they never did or are behind an error proxy.
     pub orphans: usize,
     /// The number of keys that remained after the last call and the cleanup.
     pub final_orphans: usize,
@@ -166,6 +166,11 @@ pub async fn run(scenario: &Scenario, subject: Subject) -> Measurement {
     deployment.end_fault(scenario).await;
 
     let deadline = end.at + scenario.observation;
+    if scenario.has_error_proxy {
+        // Each failed call has left a cleanup. These wait in the client, so the server's backlog
+        // does not show when they are done.
+        sleep_until(deadline).await;
+    }
     catch_up(&deployment, scenario, deadline).await;
     let orphans = load.count_orphans(&deployment).await;
     sleep_until(deadline).await;

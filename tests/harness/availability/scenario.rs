@@ -57,6 +57,8 @@ pub enum Calls {
 pub struct Scenario {
     /// The servers.
     pub topology: Topology,
+    /// Clients connect through a proxy that replies with errors while a server is down or slow.
+    pub has_error_proxy: bool,
     /// The capacity of each server, in [cost units](crate::slow_server) per second.
     pub capacity: f64,
     /// The number of clients: lock managers, or instances of the hand-written lock.
@@ -87,6 +89,7 @@ impl Scenario {
     pub fn new(fault: Fault, seconds: u64) -> Self {
         Self {
             topology: Topology::Standalone,
+            has_error_proxy: false,
             capacity: 1100.0,
             managers: 10,
             rate: 300,
