@@ -24,6 +24,9 @@ const SETTINGS: [(&str, &str); 2] = [
     ("failover-timeout", "3000"),
 ];
 
+/// A Sentinel's description of a server.
+type Fields = HashMap<String, String>;
+
 /// A primary, its replicas, and three Sentinels.
 pub struct SentinelSet {
     servers: Vec<RedisServer>,
@@ -108,25 +111,45 @@ impl SentinelSet {
             .await;
         }
         wait_for_replicas(&set.servers[0], replicas).await;
-        for sentinel in &set.sentinels {
+        set.wait_for_discovery().await;
+        set
+    }
+
+    /// Waits until each Sentinel knows every data server and the other Sentinels.
+    /// A failover does not reconfigure a replica that the Sentinels have not discovered yet.
+    ///
+    /// # Panics
+    ///
+    /// If the wait times out.
+    pub async fn wait_for_discovery(&self) {
+        for sentinel in &self.sentinels {
             eventually(
                 "the Sentinel has discovered the replicas and the other Sentinels",
                 CONVERGENCE_TIMEOUT,
                 async || {
-                    let info: Vec<String> = sentinel.call(&["SENTINEL", "MASTER", NAME]).await;
-                    let field = |name| {
-                        info.iter()
-                            .position(|word| word == name)
-                            .map(|at| info[at + 1].as_str())
+                    let primary: Fields = sentinel.call(&["SENTINEL", "MASTER", NAME]).await;
+                    let replicas: Vec<Fields> =
+                        sentinel.call(&["SENTINEL", "REPLICAS", NAME]).await;
+                    // Compare ports, because a Sentinel also lists the old address of a server that
+                    // has moved.
+                    let is_known = |server: &RedisServer| {
+                        let mut known = replicas.iter().chain([&primary]);
+                        known.any(|known| known["port"] == server.port().to_string())
                     };
-                    field("num-slaves") == Some(&replicas.to_string())
-                        && field("num-other-sentinels") == Some("2")
-                        && field("flags") == Some("master")
+                    self.servers.iter().all(is_known)
+                        && primary["num-other-sentinels"] == "2"
+                        && primary["flags"] == "master"
                 },
             )
             .await;
         }
-        set
+    }
+
+    /// Returns whether a failover has raised the configuration epoch since the start or the last
+    /// [`reset`](Self::reset).
+    pub async fn has_failed_over(&self) -> bool {
+        let primary: Fields = self.sentinels[0].call(&["SENTINEL", "MASTER", NAME]).await;
+        primary["config-epoch"] != "0"
     }
 
     /// Raises `down-after-milliseconds`, so that a brief stall does not trigger a failover.
@@ -142,6 +165,21 @@ impl SentinelSet {
             sentinel
                 .call::<()>(&["SENTINEL", "SET", NAME, "down-after-milliseconds", "30000"])
                 .await;
+        }
+    }
+
+    /// Reverts [`tolerate_stalls`](Self::tolerate_stalls).
+    ///
+    /// # Panics
+    ///
+    /// If a Sentinel rejects a setting.
+    pub async fn restore_settings(&self) {
+        for sentinel in &self.sentinels {
+            for (name, value) in SETTINGS {
+                sentinel
+                    .call::<()>(&["SENTINEL", "SET", NAME, name, value])
+                    .await;
+            }
         }
     }
 
@@ -181,12 +219,8 @@ impl SentinelSet {
             sentinel
                 .call::<()>(&["SENTINEL", "MONITOR", NAME, "127.0.0.1", &port, QUORUM])
                 .await;
-            for (name, value) in SETTINGS {
-                sentinel
-                    .call::<()>(&["SENTINEL", "SET", NAME, name, value])
-                    .await;
-            }
         }
+        self.restore_settings().await;
     }
 
     /// Returns `redis+sentinel://127.0.0.1:PORT,…/locks`.
