@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use crate::contests::{Contest, Kind};
 use crate::database::Database;
+use crate::network::AddressMap;
 use crate::tally::Tally;
 use crate::topology::Topology;
 use crate::{Scale, fleet, hand_off, naive, rivals, workload};
@@ -47,6 +48,7 @@ pub(crate) struct ChildConfig {
     pub(crate) topology: Topology,
     pub(crate) scale: Scale,
     pub(crate) url: String,
+    pub(crate) proxies: AddressMap,
     pub(crate) seed: u64,
     /// The child's ID, which is unique within a run. A child that replaces a killed one gets a new
     /// ID.
@@ -59,13 +61,14 @@ pub(crate) struct ChildConfig {
 impl ChildConfig {
     pub(crate) fn from_env() -> Option<Self> {
         let words = env::var(CONFIG_VARIABLE).ok()?;
-        let words: Vec<&str> = words.splitn(9, ' ').collect();
+        let words: Vec<&str> = words.splitn(10, ' ').collect();
         let [
             lock,
             topology,
             tasks,
             keys,
             url,
+            proxies,
             seed,
             number,
             database,
@@ -87,6 +90,7 @@ impl ChildConfig {
                 keys: count(keys),
             },
             url: url.into(),
+            proxies: AddressMap::parse(proxies).expect("the parent passes valid arguments"),
             seed: count(seed),
             number: count(number),
             database: database.into(),
@@ -101,6 +105,7 @@ impl ChildConfig {
             topology,
             scale: Scale { tasks, keys },
             url,
+            proxies,
             seed,
             number,
             database,
@@ -117,7 +122,7 @@ impl ChildConfig {
         command
             .env(
                 CONFIG_VARIABLE,
-                format!("{lock} {topology} {tasks} {keys} {url} {seed} {number} {database} {file}"),
+                format!("{lock} {topology} {tasks} {keys} {url} {proxies} {seed} {number} {database} {file}"),
             )
             .stderr(Stdio::inherit());
         Process::spawn_interactive(&mut command).expect("the child process starts")
@@ -141,7 +146,9 @@ impl ChildConfig {
         let mut watchdog = JoinSet::new();
         match (self.lock, self.topology) {
             (Lock::Product, topology) => {
-                let locks = workload::connect(&self.url, self.number, topology.replicas()).await;
+                let locks =
+                    workload::connect(&self.url, &self.proxies, self.number, topology.replicas())
+                        .await;
                 lock_runtime::set_global_manager(locks.clone()).expect("a child has one manager");
                 workers.for_each(|worker| drop(tasks.spawn(workload::work(worker, locks.clone()))));
                 watchdog.spawn(workload::watch_for_stalls(
@@ -154,7 +161,7 @@ impl ChildConfig {
                 workers.for_each(|worker| drop(tasks.spawn(naive::work(worker, self.url.clone()))));
             }
             (Lock::Control, topology) => {
-                let rivals = rivals::connect(&self.url, self.number, topology).await;
+                let rivals = rivals::connect(&self.url, &self.proxies, self.number, topology).await;
                 workers.for_each(|worker| drop(tasks.spawn(rivals::work(worker, rivals.clone()))));
                 managers.extend(rivals);
             }

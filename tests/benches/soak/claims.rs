@@ -14,7 +14,6 @@ use redis::{Client, RedisResult};
 use tests::clock::now_ns;
 use tests::history::Interval;
 use tests::managers::patient_config;
-use tests::server::RedisServer;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -77,8 +76,9 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    pub(crate) fn watch(&mut self, server: &RedisServer) {
-        let client = server.client();
+    /// Polls whichever server listens on this port.
+    pub(crate) fn watch(&mut self, port: u16) {
+        let client = Client::open(("127.0.0.1", port)).expect("the address is valid");
         let found = Arc::clone(&self.found);
         self.tasks.spawn(async move {
             // Reconnect after an error, because injected faults cause errors. This cannot hide a

@@ -5,17 +5,15 @@ use std::time::Duration;
 
 use tests::random::Random;
 
-use crate::CHILDREN;
 use crate::contests::Contest;
+use crate::moves::Move;
+use crate::network::NetworkFault::{
+    self, BlackHole, CutReplies, CutRequests, DelayReplies, DelayRequests, DropReplies,
+};
+use crate::network::Target;
 use crate::servers::{ServerFault, Victims};
 use crate::topology::Topology;
-
-/// The processes whose connections a fault affects.
-#[derive(Clone, Copy)]
-pub(crate) enum Target {
-    One(usize),
-    Everyone,
-}
+use crate::{CHILDREN, Options};
 
 /// A fault and its parameters.
 pub(crate) enum Fault {
@@ -44,25 +42,15 @@ pub(crate) enum Fault {
     StallHolder(usize, Duration),
     /// A child is killed (kill -9) and replaced.
     ReplaceChild(usize),
-    /// Each affected proxy closes this many connections instead of forwarding a request.
-    CutRequests(Target, u64),
-    /// Each affected proxy closes this many connections after forwarding a request, so the reply is
-    /// lost.
-    CutReplies(Target, u64),
-    /// Requests are delayed by the first duration, and arrive even if their client has
-    /// disconnected. The fault lasts for the second duration.
-    DelayRequests(Target, Duration, Duration),
-    /// Replies are delayed by the first duration. The fault lasts for the second duration.
-    DelayReplies(Target, Duration, Duration),
-    /// The server receives requests, but its replies are lost.
-    DropReplies(Target, Duration),
-    /// All traffic is lost in both directions, including that of new connections.
-    BlackHole(Target, Duration),
+    /// A fault of the connections of one or all processes.
+    Network(Target, NetworkFault),
     /// Half of the processes cannot reach the first two of five servers, and the other half cannot
     /// reach the last two.
     Split(Duration),
     /// A fault that applies only to Sentinel, Cluster or a quorum, such as a failover.
     Of(ServerFault),
+    /// The primary of Sentinel or a Cluster restarts at a new address.
+    Move(Move),
 }
 
 /// The longest delay of a request or reply, in milliseconds.
@@ -78,8 +66,8 @@ type FaultGenerator = fn(&mut Random) -> Fault;
 fn generators(topology: Topology) -> Vec<FaultGenerator> {
     match topology {
         Topology::Single => [&SINGLE[..], &RESETS, &NETWORK, &PROCESSES].concat(),
-        Topology::Sentinel => [&REPLICATED[..], &RESETS, &PROCESSES].concat(),
-        Topology::Cluster => [&REPLICATED[..], &[MOVE_SLOTS], &RESETS, &PROCESSES].concat(),
+        Topology::Sentinel => [&REPLICATED[..], &SENTINEL, &RESETS, &NETWORK, &PROCESSES].concat(),
+        Topology::Cluster => [&REPLICATED[..], &CLUSTER, &RESETS, &NETWORK, &PROCESSES].concat(),
         Topology::Resharding => [&RESHARDING[..], &RESETS, &PROCESSES].concat(),
         Topology::Quorum => [&QUORUM[..], &NETWORK, &PROCESSES].concat(),
     }
@@ -93,24 +81,27 @@ static PROCESSES: [FaultGenerator; 2] = [
 
 /// Network faults, for topologies whose clients connect through proxies.
 static NETWORK: [FaultGenerator; 6] = [
-    |random| Fault::CutRequests(random_target(random), 1 + random.below(12)),
-    |random| Fault::CutReplies(random_target(random), 1 + random.below(12)),
+    |random| Fault::Network(random_target(random), CutRequests(1 + random.below(12))),
+    |random| Fault::Network(random_target(random), CutReplies(1 + random.below(12))),
     |random| {
-        Fault::DelayRequests(
+        Fault::Network(
             random_target(random),
-            delay(random),
-            random.millis(500, 1_500),
+            DelayRequests(delay(random), random.millis(500, 1_500)),
         )
     },
     |random| {
-        Fault::DelayReplies(
+        Fault::Network(
             random_target(random),
-            delay(random),
-            random.millis(500, 1_500),
+            DelayReplies(delay(random), random.millis(500, 1_500)),
         )
     },
-    |random| Fault::DropReplies(random_target(random), random.millis(300, 1_500)),
-    |random| Fault::BlackHole(random_target(random), random.millis(300, 1_500)),
+    |random| {
+        Fault::Network(
+            random_target(random),
+            DropReplies(random.millis(300, 1_500)),
+        )
+    },
+    |random| Fault::Network(random_target(random), BlackHole(random.millis(300, 1_500))),
 ];
 
 static SINGLE: [FaultGenerator; 7] = [
@@ -139,12 +130,19 @@ static RESHARDING: [FaultGenerator; 3] = [
     |_| Fault::Of(ServerFault::FailOver),
 ];
 
-static REPLICATED: [FaultGenerator; 5] = [
+static SENTINEL: [FaultGenerator; 1] = [|_| Fault::Move(Move::SentinelReset)];
+
+static CLUSTER: [FaultGenerator; 2] = [MOVE_SLOTS, |random| {
+    Fault::Move(Move::AddressTaken(random.millis(0, 1_000)))
+}];
+
+static REPLICATED: [FaultGenerator; 6] = [
     |_| Fault::Of(ServerFault::FailOver),
     |_| Fault::Of(ServerFault::KillPrimary),
     |random| Fault::Of(ServerFault::SilencePrimary(random.millis(0, 3_000))),
     |random| Fault::Of(ServerFault::LoseWrites(random.millis(300, 800))),
     |random| Fault::Of(ServerFault::PauseReplicas(random.millis(300, 900))),
+    |random| Fault::Move(Move::Primary(random.millis(0, 1_000))),
 ];
 
 static QUORUM: [FaultGenerator; 5] = [
@@ -210,12 +208,12 @@ impl Fault {
             Self::PauseChild(..) => "process paused",
             Self::StallHolder(..) => HOLDER_STALLED,
             Self::ReplaceChild(_) => "process killed and replaced",
-            Self::CutRequests(..) => "connections cut before the request",
-            Self::CutReplies(..) => "connections cut after the request",
-            Self::DelayRequests(..) => "requests delayed",
-            Self::DelayReplies(..) => "replies delayed",
-            Self::DropReplies(..) => "replies dropped",
-            Self::BlackHole(..) => "black hole",
+            Self::Network(_, CutRequests(_)) => "connections cut before the request",
+            Self::Network(_, CutReplies(_)) => "connections cut after the request",
+            Self::Network(_, DelayRequests(..)) => "requests delayed",
+            Self::Network(_, DelayReplies(..)) => "replies delayed",
+            Self::Network(_, DropReplies(_)) => "replies dropped",
+            Self::Network(_, BlackHole(_)) => "black hole",
             Self::Split(_) => "network split",
             Self::Of(ServerFault::FailOver) => "graceful failover",
             Self::Of(ServerFault::KillPrimary) => "primary killed and replaced",
@@ -230,6 +228,9 @@ impl Fault {
                 "server killed and restarted empty"
             }
             Self::Of(ServerFault::RestartSome(_)) => "two servers killed and restarted empty",
+            Self::Move(Move::Primary(_)) => "primary restarted at a new address",
+            Self::Move(Move::AddressTaken(_)) => "old address taken by another Cluster",
+            Self::Move(Move::SentinelReset) => "Sentinels reset",
         }
     }
 }
@@ -245,32 +246,36 @@ impl fmt::Display for Fault {
             | Self::FillMemory(time)
             | Self::Split(time) => write!(f, ", for {time:?}"),
             Self::SetClockBack(time) | Self::SetClockForward(time) => write!(f, ", by {time:?}"),
-            Self::CloseConnections | Self::FlushScripts => Ok(()),
+            Self::Move(Move::Primary(time) | Move::AddressTaken(time)) => {
+                write!(f, ", down for {time:?}")
+            }
+            Self::CloseConnections | Self::FlushScripts | Self::Move(Move::SentinelReset) => Ok(()),
             Self::Of(fault) => write!(f, ", {fault:?}"),
             Self::PauseChild(child, time) | Self::StallHolder(child, time) => {
                 write!(f, ", {}, for {time:?}", Target::One(*child))
             }
             Self::ReplaceChild(child) => write!(f, ", {}", Target::One(*child)),
-            Self::CutRequests(whose, times) | Self::CutReplies(whose, times) => {
-                write!(f, ", {whose}, {times} times each")
-            }
-            Self::DelayRequests(whose, delay, time) | Self::DelayReplies(whose, delay, time) => {
-                write!(f, ", {whose}, by {delay:?}, for {time:?}")
-            }
-            Self::DropReplies(whose, time) | Self::BlackHole(whose, time) => {
-                write!(f, ", {whose}, for {time:?}")
-            }
+            Self::Network(whose, fault) => write!(f, ", {whose}, {fault}"),
         }
     }
 }
 
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::One(child) => write!(f, "process {child}"),
-            Self::Everyone => write!(f, "all processes"),
-        }
+/// Returns the name of each kind of fault in the schedule, apart from [`Fault::StallHolder`].
+pub(crate) fn kinds(options: &Options) -> impl Iterator<Item = &'static str> {
+    selected(options).into_iter().map(kind_of)
+}
+
+/// Returns the generators of the topology that `--only` selects.
+fn selected(options: &Options) -> Vec<FaultGenerator> {
+    let mut generators = generators(options.topology);
+    if let Some(only) = &options.only {
+        generators.retain(|one| only.split(',').any(|part| kind_of(*one).contains(part)));
     }
+    generators
+}
+
+fn kind_of(generator: FaultGenerator) -> &'static str {
+    generator(&mut Random::new(0, 0)).kind()
 }
 
 /// Returns an endless sequence of faults, each with the pause before it. Every kind occurs once
@@ -278,7 +283,8 @@ impl fmt::Display for Target {
 ///
 /// Every fourth fault, starting with the first, is an additional [`Fault::StallHolder`], so that
 /// even a short run tests the full-lease guarantee.
-pub(crate) fn schedule(seed: u64, topology: Topology) -> impl Iterator<Item = (Duration, Fault)> {
+pub(crate) fn schedule(options: &Options) -> impl Iterator<Item = (Duration, Fault)> {
+    let Options { seed, topology, .. } = *options;
     let mut random = Random::new(seed, 0);
     let mut generators = Vec::new();
     (0_u64..).map_while(move |number| {
@@ -287,7 +293,7 @@ pub(crate) fn schedule(seed: u64, topology: Topology) -> impl Iterator<Item = (D
             return Some((random.millis(300, 1_000), stall));
         }
         if generators.is_empty() {
-            generators = self::generators(topology);
+            generators = selected(options);
             random.shuffle(&mut generators);
         }
         // Leave three times as long between faults with Sentinel, where most faults block all

@@ -10,15 +10,15 @@ use tests::call_log::{self, CallHistory, CallLog};
 use tests::clock::sleep;
 use tests::history::History;
 use tests::process::Process;
-use tests::proxy::{self, Flow, Proxy};
-use tests::quorum::url_of;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually, temp_dir};
 
 use crate::child::{ChildConfig, FULL_RATE, Lock, REDUCED_RATE, SHUTDOWN_COMPLETE};
 use crate::claims::Sampler;
 use crate::contention::Contention;
-use crate::faults::{Fault, LONGEST_DELAY, Target};
+use crate::faults::{Fault, LONGEST_DELAY};
+use crate::moves::Mover;
+use crate::network::{Network, NetworkFault, Target};
 use crate::recovery::{self, CallOutcomes};
 use crate::servers::Servers;
 use crate::tally::Counts;
@@ -89,7 +89,7 @@ pub(crate) async fn run(
         Duration::MAX
     };
     for (number, (pause, fault)) in (1..).zip(faults) {
-        if matches!(fault, Fault::Of(_)) {
+        if matches!(fault, Fault::Of(_) | Fault::Move(_)) {
             // Wait for the replicas to catch up before the pause between faults, not after it, so
             // that the children can use the pause to acquire locks again before the next fault.
             fleet.servers.wait_for_roles().await;
@@ -135,6 +135,7 @@ pub(crate) async fn without_recovery(seed: u64) -> impl Future<Output = ()> {
         verbose: false,
         topology: Topology::Single,
         scale: Scale::CONTROL,
+        only: None,
     };
     let directory = temp_dir();
     let file = directory.path().join("history").display().to_string();
@@ -177,8 +178,7 @@ pub(crate) fn call_log_file(history_file: &str) -> PathBuf {
 
 struct Fleet {
     children: Vec<Child>,
-    /// One proxy for each child and server.
-    proxies: Vec<Vec<Proxy>>,
+    network: Network,
     topology: Topology,
     scale: Scale,
     servers: Servers,
@@ -228,24 +228,17 @@ impl Fleet {
         let call_log = call_log_file(&file);
         fs::remove_file(&call_log).ok();
         let servers = Servers::start(topology).await;
-        let proxies = || {
-            servers
-                .behind_proxies()
-                .iter()
-                .map(|server| Proxy::start(server.port()))
-                .collect()
-        };
-        let proxies = (0..CHILDREN).map(|_| proxies()).collect();
+        let network = Network::start(topology, &servers);
         let mut sampler = Sampler::default();
         if lock == Lock::Product && topology.has_queue() {
-            servers
-                .all()
+            network
+                .data_ports()
                 .iter()
-                .for_each(|server| sampler.watch(server));
+                .for_each(|port| sampler.watch(*port));
         }
         let mut fleet = Self {
             children: Vec::new(),
-            proxies,
+            network,
             topology,
             scale,
             servers,
@@ -276,14 +269,8 @@ impl Fleet {
             lock: self.lock,
             topology: self.topology,
             scale: self.scale,
-            url: self.servers.url().unwrap_or_else(|| {
-                let scheme = if self.topology == Topology::Quorum {
-                    "redis+quorum"
-                } else {
-                    "redis"
-                };
-                url_of(scheme, self.proxies[index].iter().map(Proxy::port))
-            }),
+            url: self.network.url(index),
+            proxies: self.network.address_map(index),
             seed: self.seed,
             number: self.started,
             database: self.database.url(),
@@ -312,13 +299,8 @@ impl Fleet {
             self.children
                 .iter_mut()
                 .for_each(|child| child.check_progress(self.began));
-            let requests = self
-                .proxies
-                .iter()
-                .flatten()
-                .map(|proxy| proxy.take_commands().len() as u64)
-                .sum();
-            self.counts.add("requests", requests);
+            self.counts
+                .add("requests", self.network.take_request_count());
             let now = self.began.elapsed();
             if now >= self.last_printed + PROGRESS_INTERVAL {
                 self.last_printed = now;
@@ -436,21 +418,17 @@ impl Fleet {
     /// Injects a fault, and reverts it after its duration.
     async fn inject(&mut self, fault: Fault) {
         match fault {
-            Fault::Of(fault) => {
-                let needs_replicas = self.lock == Lock::Product && self.topology.replicas() > 0;
-                self.servers.inject(fault, needs_replicas).await;
-            }
-            Fault::Split(time) => {
-                let (half, other) = self.proxies.split_at(CHILDREN / 2);
-                let cut = || {
-                    half.iter()
-                        .flat_map(|of| &of[..2])
-                        .chain(other.iter().flat_map(|of| &of[3..]))
+            Fault::Of(fault) => self.servers.inject(fault, &self.followers()).await,
+            Fault::Move(fault) => {
+                let mover = Mover {
+                    servers: &self.servers,
+                    network: &self.network,
+                    owners: &self.owners(),
                 };
-                cut().for_each(Proxy::black_hole);
-                sleep(time).await;
-                cut().for_each(Proxy::pass);
+                mover.inject(fault).await;
             }
+            Fault::Network(target, fault) => self.network.inject(target, fault).await,
+            Fault::Split(time) => self.network.split(time).await,
             Fault::PauseServer(time) => {
                 self.servers.single().pause();
                 sleep(time).await;
@@ -501,58 +479,26 @@ impl Fleet {
                 self.counts.add_all(&self.children[index].counts());
                 self.children[index] = self.start_child(index).await;
             }
-            Fault::CutRequests(target, times) => {
-                self.cut(target, times, &proxy::Fault::CutRequest).await;
-            }
-            Fault::CutReplies(target, times) => {
-                self.cut(target, times, &proxy::Fault::CutReply).await;
-            }
-            Fault::DelayRequests(target, delay, time) => {
-                self.proxies(target)
-                    .for_each(|proxy| proxy.requests(Flow::Delay(delay)));
-                sleep(time).await;
-                // The proxy still delivers the delayed requests after the clients are disconnected,
-                // so they can arrive after requests sent on new connections.
-                self.proxies(target).for_each(Proxy::cut_clients);
-                self.proxies(target).for_each(Proxy::pass);
-            }
-            Fault::DelayReplies(target, delay, time) => {
-                self.proxies(target)
-                    .for_each(|proxy| proxy.replies(Flow::Delay(delay)));
-                sleep(time).await;
-                self.proxies(target).for_each(Proxy::pass);
-            }
-            Fault::DropReplies(target, time) => {
-                self.proxies(target)
-                    .for_each(|proxy| proxy.replies(Flow::Hold));
-                sleep(time).await;
-                // Close the connections to discard the withheld replies. Leaving them open would be
-                // unrealistic, because a TCP stream never continues after missing data.
-                self.proxies(target).for_each(Proxy::cut);
-                self.proxies(target).for_each(Proxy::pass);
-            }
-            Fault::BlackHole(target, time) => {
-                self.proxies(target).for_each(Proxy::black_hole);
-                sleep(time).await;
-                self.proxies(target).for_each(Proxy::pass);
-            }
         }
     }
 
-    async fn cut(&self, target: Target, times: u64, how: &proxy::Fault) {
-        for proxy in self.proxies(target) {
-            (0..times).for_each(|_| proxy.next("*", how.clone()));
-        }
-        sleep(POLL_INTERVAL).await;
-        self.proxies(target).for_each(Proxy::pass);
+    /// Returns the token prefix of each child.
+    fn owners(&self) -> Vec<&str> {
+        self.children.iter().map(|child| &*child.owner).collect()
     }
 
-    fn proxies(&self, target: Target) -> impl Iterator<Item = &Proxy> {
-        let children = match target {
-            Target::One(child) => child..child + 1,
-            Target::Everyone => 0..CHILDREN,
-        };
-        self.proxies[children].iter().flatten()
+    /// Returns the token prefixes for which a new primary must grant a lock before the old primary
+    /// returns.
+    fn followers(&self) -> Vec<&str> {
+        match (self.lock, self.topology) {
+            // The old primary can restart empty and still act as a primary. A child whose
+            // subscriptions were black-holed could reconnect to it, and lose its leases there.
+            (Lock::Product, Topology::Sentinel) => self.owners(),
+            // A restarted Cluster node rejects requests until it has learned of the failover.
+            (Lock::Product, Topology::Cluster) => Vec::new(),
+            // The empty prefix matches any child.
+            _ => vec![""],
+        }
     }
 
     /// After the last fault, checks that calls succeed again and then runs the workload without
@@ -588,7 +534,9 @@ impl Fleet {
             // Drop some replies during the shutdown, so that the library has to clean up keys that
             // it may have acquired. The last calls use long ttls, so a key that it misses still
             // exists when the leak check runs.
-            self.cut(Target::Everyone, 6, &proxy::Fault::CutReply).await;
+            self.network
+                .inject(Target::Everyone, NetworkFault::CutReplies(6))
+                .await;
         }
         for child in &self.children {
             let status = child.process.wait(LONGEST_EXIT).await;

@@ -21,7 +21,8 @@ use crate::calls::{self, GuardCalls};
 use crate::claims::Reservation;
 use crate::database::Database;
 use crate::fleet::{self, Child, LONGEST_OUTAGE};
-use crate::servers::Servers;
+use crate::moves;
+use crate::servers::{Servers, wait_for_grants};
 use crate::workload::{self, Body};
 
 /// A ttl long enough that no lease expires while the injected bugs are checked, even on a busy
@@ -40,6 +41,7 @@ pub(crate) async fn run(seed: u64) -> String {
     let servers = Servers::Single(RedisServer::start().await);
     let mut detected = DetectedBugs(Vec::new());
     keys(&servers, &mut detected).await;
+    addresses(servers.single(), &mut detected).await;
     histories(&mut detected);
     claims(&mut detected);
     bystanders(&mut detected);
@@ -82,6 +84,24 @@ impl DetectedBugs {
         );
         self.0.push(fault);
     }
+}
+
+/// Checks a server that has been written to, but to which no process is connected.
+async fn addresses(server: &RedisServer, detected: &mut DetectedBugs) {
+    detected
+        .assert_detected(
+            "write to another Cluster",
+            "another Cluster received",
+            moves::assert_no_writes(server),
+        )
+        .await;
+    detected
+        .assert_detected(
+            "process that misses the new primary",
+            "reaches the primary",
+            wait_for_grants(server, &[OWNER], Duration::ZERO),
+        )
+        .await;
 }
 
 async fn keys(servers: &Servers, detected: &mut DetectedBugs) {

@@ -27,9 +27,12 @@
 //! [`tests::bystanders`] has the exact rules of these "bystander checks".
 //!
 //! For a given commit, the faults depend only on the seed, which is printed first. `--seed` replays
-//! them, and `--verbose` prints each one. The program fails on a violated guarantee, an empty
-//! history, or a negative control without violations. It prints the path of the history at the end,
-//! even after a failure, and `--check FILE` checks that file again.
+//! them, and `--verbose` prints each one. `--only 'black hole,reset'` selects the kinds of faults
+//! whose names contain one of these texts.
+//!
+//! The program fails on a violated guarantee, an empty history, or a negative control without
+//! violations. A run of 600 s or more also fails if it lacks a kind of fault. The program prints the
+//! path of the history at the end, even after a failure, and `--check FILE` checks that file again.
 
 use std::collections::hash_map::RandomState;
 use std::env;
@@ -52,7 +55,9 @@ mod faults;
 mod fleet;
 mod hand_off;
 mod injected_bugs;
+mod moves;
 mod naive;
+mod network;
 mod recovery;
 mod report;
 mod rivals;
@@ -62,6 +67,8 @@ mod topology;
 mod workload;
 
 const CHILDREN: usize = 4;
+/// A run of this length must contain every kind of fault. That takes less than half as long.
+const COMPLETE_RUN: Duration = Duration::from_secs(600);
 
 /// The size of the workload.
 #[derive(Clone, Copy)]
@@ -87,6 +94,8 @@ struct Options {
     verbose: bool,
     topology: Topology,
     scale: Scale,
+    /// Parts of the names of the faults to inject, separated by commas.
+    only: Option<String>,
 }
 
 impl Options {
@@ -100,6 +109,7 @@ impl Options {
             verbose: false,
             topology: Topology::Single,
             scale: Scale::PRODUCT,
+            only: None,
         };
         let mut words = args.iter();
         while let Some(word) = words.next() {
@@ -115,11 +125,13 @@ impl Options {
                 "--keys" => {
                     options.scale.keys = words.next()?.parse().ok().filter(|keys| *keys > 1)?;
                 }
+                "--only" => options.only = Some(words.next()?.clone()),
                 "--verbose" => options.verbose = true,
                 _ => return None,
             }
         }
-        Some(options)
+        let has_faults = faults::kinds(&options).next().is_some();
+        has_faults.then_some(options)
     }
 
     fn length(&self) -> Duration {
@@ -132,12 +144,15 @@ impl Options {
             seed,
             topology,
             scale: Scale { tasks, keys },
+            only,
             ..
         } = self;
+        let only = only.as_ref().map(|only| format!(" --only '{only}'"));
         format!(
             "cargo bench -p benches --bench soak -- --topology {} --seconds {seconds} --seed {seed} --tasks {tasks} \
-             --keys {keys} --verbose",
-            topology.name()
+             --keys {keys} --verbose{}",
+            topology.name(),
+            only.unwrap_or_default()
         )
     }
 }
@@ -163,7 +178,7 @@ async fn main() -> ExitCode {
         let Scale { tasks, keys } = Scale::PRODUCT;
         eprintln!(
             "options: --topology single|sentinel|cluster|resharding|quorum, --seconds N (60), --seed N (random), --tasks N (per \
-             process, {tasks}), --keys N ({keys}), --verbose; or --check FILE"
+             process, {tasks}), --keys N ({keys}), --only FAULT,FAULT, --verbose; or --check FILE"
         );
         return ExitCode::from(2);
     };
@@ -197,9 +212,14 @@ async fn main() -> ExitCode {
 async fn soak(options: Options) -> bool {
     let Options { seed, topology, .. } = options;
     let planted = injected_bugs::run(seed).await;
-    let product = fleet::run(Lock::Product, &options, faults::schedule(seed, topology)).await;
+    let product = fleet::run(Lock::Product, &options, faults::schedule(&options)).await;
     println!("seed {seed}");
     let broken = report::print(&product);
+    let mut missing = report::missing(&product);
+    if options.length() >= COMPLETE_RUN {
+        let absent = faults::kinds(&options).filter(|kind| product.faults.get(kind) == 0);
+        missing.extend(absent.map(|kind| format!("fault of the kind {kind:?}")));
+    }
     let control = Options {
         scale: Scale::CONTROL,
         ..options
@@ -214,7 +234,6 @@ async fn soak(options: Options) -> bool {
     if broken > 0 {
         report::print_part(&product.history);
     }
-    let mut missing = report::missing(&product);
     missing.extend((seen == 0).then(|| "violation in the negative control".to_owned()));
     for what in &missing {
         println!("Inconclusive: the run contained no {what}.");

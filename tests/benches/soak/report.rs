@@ -172,6 +172,11 @@ pub(crate) fn missing(outcome: &Outcome) -> Vec<String> {
     let all = [
         ("section", history.is_empty()),
         ("stalled holder", faults.get(HOLDER_STALLED) == 0),
+        // Each grant needs a request, so fewer requests mean that clients bypassed the proxies.
+        (
+            "proxied request for some of its grants",
+            topology.has_proxies() && counts.get("requests") < counts.get("lock granted"),
+        ),
         (
             "fenced write",
             topology.supports_permits_and_fencing() && counts.get("write accepted") == 0,

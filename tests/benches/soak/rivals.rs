@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::child::Worker;
+use crate::network::AddressMap;
 use crate::topology::Topology;
 use crate::workload;
 
@@ -21,7 +22,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Connects two managers: the first holds the locks, and the second tries to acquire them while
 /// they are held.
-pub(crate) async fn connect(url: &str, number: u64, topology: Topology) -> [LockManager; 2] {
+pub(crate) async fn connect(
+    url: &str,
+    proxies: &AddressMap,
+    number: u64,
+    topology: Topology,
+) -> [LockManager; 2] {
     let urls = if topology == Topology::Quorum {
         let servers: Vec<&str> = url
             .rsplit('/')
@@ -35,8 +41,8 @@ pub(crate) async fn connect(url: &str, number: u64, topology: Topology) -> [Lock
     };
     // Disable replica acknowledgement, so that a failover can lose a lock.
     [
-        workload::connect(&urls[0], number, 0).await,
-        workload::connect(&urls[1], number, 0).await,
+        workload::connect(&urls[0], proxies, number, 0).await,
+        workload::connect(&urls[1], proxies, number, 0).await,
     ]
 }
 

@@ -17,7 +17,7 @@ use crate::topology::Topology;
 const KEY: &str = "lock:k:1";
 /// The time limit for a replica to be promoted, and for it to start granting locks. It allows for a
 /// busy machine.
-const RECOVERY_TIMEOUT: Duration = PATIENCE.saturating_mul(3);
+pub(crate) const RECOVERY_TIMEOUT: Duration = PATIENCE.saturating_mul(3);
 
 /// The servers of a run.
 pub(crate) enum Servers {
@@ -61,9 +61,9 @@ pub(crate) struct Victims {
 }
 
 /// A primary and its current replicas.
-struct Group<'a> {
-    primary: &'a RedisServer,
-    replicas: Vec<&'a RedisServer>,
+pub(crate) struct Group<'a> {
+    pub(crate) primary: &'a RedisServer,
+    pub(crate) replicas: Vec<&'a RedisServer>,
 }
 
 impl Servers {
@@ -82,23 +82,12 @@ impl Servers {
         }
     }
 
-    /// Returns the connection URL for Sentinel and Cluster, or `None` for topologies that use
-    /// proxies. Sentinel and Cluster announce the servers' real addresses, so clients would bypass
-    /// a proxy.
-    pub(crate) fn url(&self) -> Option<String> {
+    /// Returns the servers that the connection URL lists.
+    pub(crate) fn listed(&self) -> &[RedisServer] {
         match self {
-            Self::Sentinel(set) => Some(set.url()),
-            Self::Cluster(set) => Some(set.url()),
-            Self::Single(_) | Self::Quorum(_) => None,
-        }
-    }
-
-    /// Returns the servers that each process reaches through separate proxies.
-    pub(crate) fn behind_proxies(&self) -> &[RedisServer] {
-        match self {
-            Self::Single(server) => std::slice::from_ref(server),
-            Self::Quorum(set) => set.servers(),
-            Self::Sentinel(_) | Self::Cluster(_) => &[],
+            Self::Sentinel(set) => set.sentinels(),
+            Self::Cluster(set) => &set.nodes()[..3],
+            Self::Single(_) | Self::Quorum(_) => self.all(),
         }
     }
 
@@ -182,7 +171,8 @@ return found";
         found
     }
 
-    async fn group(&self) -> Group<'_> {
+    /// Returns the primary that faults target, with its replicas.
+    pub(crate) async fn group(&self) -> Group<'_> {
         match self {
             Self::Sentinel(set) => {
                 let primary = set.primary().await;
@@ -228,11 +218,11 @@ return found";
         }
     }
 
-    /// Injects a fault and reverts it. After a failover, unless `needs_replicas` is set, the new
-    /// primary must grant a lock before the old primary is resumed or restarted. This function does
+    /// Injects a fault and reverts it. After a failover, the new primary must grant a lock for each
+    /// token prefix in `owners` before the old primary is resumed or restarted. This function does
     /// not wait for the old primary to become a replica: [`wait_for_roles`](Self::wait_for_roles)
     /// does.
-    pub(crate) async fn inject(&self, fault: ServerFault, needs_replicas: bool) {
+    pub(crate) async fn inject(&self, fault: ServerFault, owners: &[&str]) {
         match fault {
             ServerFault::MoveSlots(count) => return self.move_slots(KEY, count).await,
             ServerFault::MoveQueue(contest) => return self.move_slots(&contest.key(), 0).await,
@@ -265,9 +255,7 @@ return found";
             _ => old.kill().await,
         }
         let new = self.wait_for_promotion(&group).await;
-        if !needs_replicas {
-            wait_for_grant(new).await;
-        }
+        wait_for_grants(new, owners, RECOVERY_TIMEOUT).await;
         match fault {
             ServerFault::FailOver => {}
             ServerFault::SilencePrimary(more) => {
@@ -298,12 +286,7 @@ return found";
     }
 
     fn select(&self, Victims { first, count }: Victims) -> Vec<&RedisServer> {
-        self.behind_proxies()
-            .iter()
-            .cycle()
-            .skip(first)
-            .take(count)
-            .collect()
+        self.all().iter().cycle().skip(first).take(count).collect()
     }
 }
 
@@ -371,18 +354,16 @@ return found";
     server.call(&["EVAL", script, "0"]).await
 }
 
-/// Waits until the server grants a new lock.
-async fn wait_for_grant(server: &RedisServer) {
+/// Waits until the server has granted a new lock for each of these token prefixes. A grant counts
+/// even if no replica acknowledges it.
+pub(crate) async fn wait_for_grants(server: &RedisServer, owners: &[&str], within: Duration) {
     let before = tokens(server).await;
-    eventually(
-        "the new primary grants locks",
-        RECOVERY_TIMEOUT,
-        async || {
-            tokens(server)
-                .await
-                .iter()
-                .any(|token| !before.contains(token))
-        },
-    )
+    let mut waiting = owners.to_vec();
+    eventually("each process reaches the primary", within, async || {
+        let mut new = tokens(server).await;
+        new.retain(|token| !before.contains(token));
+        waiting.retain(|owner| !new.iter().any(|token| token.starts_with(owner)));
+        waiting.is_empty()
+    })
     .await;
 }

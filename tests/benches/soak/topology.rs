@@ -100,6 +100,16 @@ impl Topology {
         !matches!(self, Self::Cluster | Self::Resharding)
     }
 
+    /// Returns whether the children connect through proxies.
+    pub(crate) fn has_proxies(self) -> bool {
+        self != Self::Resharding
+    }
+
+    /// Returns whether servers restart at new addresses.
+    pub(crate) fn moves_servers(self) -> bool {
+        matches!(self, Self::Sentinel | Self::Cluster)
+    }
+
     /// Returns whether waiters use the queue in Redis. On a quorum they poll.
     pub(crate) fn has_queue(self) -> bool {
         self != Self::Quorum

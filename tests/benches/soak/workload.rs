@@ -13,6 +13,7 @@ use tests::{PATIENCE, poll};
 use crate::calls::{PlannedCall, random_call};
 use crate::child::Worker;
 use crate::database::Database;
+use crate::network::AddressMap;
 use crate::tally::Tally;
 use crate::topology::Topology;
 
@@ -48,10 +49,17 @@ pub(crate) fn process_of(token: &str) -> &str {
 
 /// Connects a manager that requires `replicas` replicas to acknowledge each acquisition. Retries
 /// for up to [`LONGEST_CONNECT`].
-pub(crate) async fn connect(url: &str, number: u64, replicas: u32) -> LockManager {
+pub(crate) async fn connect(
+    url: &str,
+    proxies: &AddressMap,
+    number: u64,
+    replicas: u32,
+) -> LockManager {
     let deadline = Instant::now() + LONGEST_CONNECT;
     loop {
+        let proxies = proxies.clone();
         let builder = LockManager::builder()
+            .address_map(move |host, port| (host.to_owned(), proxies.translate(port)))
             .owner(owner(number))
             .replicas(replicas);
         match builder.connect(url).await {
