@@ -176,3 +176,18 @@ async fn stale_sentinels_do_not_outvote_one_that_knows_the_failover() {
     set.to_current.accept_new_connections();
     set.wait_for_current_primary().await;
 }
+
+/// Guarantees 1 and 11: the only Sentinel that knew of the failover restarts from a stale file while
+/// this process cannot reach the primary.
+#[tokio::test]
+async fn one_stale_restart_does_not_lead_away_from_an_unreachable_primary() {
+    let set = AfterFailover::start(1).await;
+    set.to_current.refuse_new_connections();
+    set.to_current.cut();
+    set.sentinels[0].set_primary(set.old.port(), 0);
+    for _ in 0..2 {
+        set.query_sentinels().await;
+        let error = lock_exclusive(&set.locks, "b").await.unwrap_err();
+        assert!(error.is_unavailable(), "{error}");
+    }
+}

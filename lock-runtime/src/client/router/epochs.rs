@@ -9,8 +9,8 @@
 //! then accepted if a majority of the Sentinels is reporting. A minority could be partitioned
 //! together with a replaced primary.
 //!
-//! While the primary cannot be reached, a Sentinel may lower its own epoch sooner. It may not while
-//! the primary works, because a restart from a stale configuration looks like a reset.
+//! A restart from a stale configuration looks like a reset. So a reset is accepted sooner only while
+//! the primary cannot be reached, and if a majority of the Sentinels have each lowered their epoch.
 
 use std::time::Duration;
 
@@ -30,6 +30,8 @@ pub(crate) struct Views {
     primary: Option<View>,
     /// How many times the primary has changed.
     changes: usize,
+    /// The view with a lower epoch that each Sentinel has reported since its latest one.
+    lowered: Vec<Option<View>>,
     /// When the primary was last found unreachable, unless it has been reached since.
     unreachable_at: Option<Instant>,
 }
@@ -44,6 +46,7 @@ impl Views {
     pub(crate) fn of(sentinels: usize) -> Self {
         Self {
             latest: (0..sentinels).map(|_| None).collect(),
+            lowered: (0..sentinels).map(|_| None).collect(),
             ..Self::default()
         }
     }
@@ -75,6 +78,9 @@ impl Views {
     /// Records whether a connection to the primary could be opened.
     pub(crate) fn note_reachable(&mut self, is_reachable: bool) {
         self.unreachable_at = (!is_reachable).then(Instant::now);
+        if is_reachable {
+            self.lowered.fill_with(|| None);
+        }
     }
 
     /// Records a Sentinel's view. Returns `true` if the primary has changed.
@@ -86,9 +92,6 @@ impl Views {
     ) -> bool {
         // A single name may lead to another Sentinel each time, whose lower epoch is not a reset.
         let unreachable_at = self.unreachable_at.filter(|_| self.latest.len() > 1);
-        let is_outdated = |view: &View| {
-            view.at.elapsed() >= VIEW_TTL || unreachable_at >= Some(view.at + RESET_AFTER)
-        };
         let Some(latest) = self.latest.get_mut(sentinel) else {
             return false;
         };
@@ -96,18 +99,38 @@ impl Views {
             Some(before) => before.epoch + u64::from(before.primary != primary),
             None => 0,
         });
+        let view = Some(View {
+            primary,
+            epoch,
+            at: Instant::now(),
+        });
         // Several Sentinels may share one DNS name. The highest epoch wins.
-        if latest
-            .as_ref()
-            .is_none_or(|before| epoch >= before.epoch || is_outdated(before))
-        {
-            *latest = Some(View {
-                primary,
-                epoch,
-                at: Instant::now(),
-            });
+        match latest {
+            Some(before) if epoch < before.epoch && before.at.elapsed() < VIEW_TTL => {
+                if unreachable_at >= Some(before.at + RESET_AFTER) {
+                    self.lowered[sentinel] = view;
+                    self.accept_reset();
+                }
+            }
+            _ => (*latest, self.lowered[sentinel]) = (view, None),
         }
         self.decide()
+    }
+
+    /// Replaces the views that a majority has lowered, once no Sentinel vouches for the old epoch.
+    fn accept_reset(&mut self) {
+        let Some(current) = &self.primary else {
+            return;
+        };
+        let vouches = |view: &View| view.epoch >= current.epoch && view.at.elapsed() < VIEW_TTL;
+        let mut views = self.latest.iter().zip(&self.lowered);
+        if self.lowered.iter().flatten().count() > self.latest.len() / 2
+            && views.all(|(view, lowered)| lowered.is_some() || !view.as_ref().is_some_and(vouches))
+        {
+            for (view, lowered) in self.latest.iter_mut().zip(&mut self.lowered) {
+                *view = lowered.take().or(view.take());
+            }
+        }
     }
 
     fn decide(&mut self) -> bool {
@@ -216,6 +239,15 @@ mod tests {
         let mut views = with_lost_primary(agreed(Some(6))).await;
         assert!(!views.observe(0, at(2), Some(0)) && !views.observe(1, at(2), Some(0)));
         assert!(views.observe(2, at(2), Some(0)));
+    }
+
+    /// The other two never learned of the failover, so all three now name the replaced primary.
+    #[tokio::test(start_paused = true)]
+    async fn stale_restart_of_the_only_informed_sentinel_is_not_a_reset() {
+        let mut views = agreed(Some(6));
+        assert!(views.observe(0, at(2), Some(7)));
+        let mut views = with_lost_primary(views).await;
+        assert!((0..3).all(|sentinel| !views.observe(sentinel, at(1), Some(6))));
     }
 
     #[tokio::test(start_paused = true)]
