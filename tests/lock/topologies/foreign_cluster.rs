@@ -221,6 +221,40 @@ async fn first_call_succeeds_after_the_cluster_is_reinstalled() {
     }
 }
 
+/// Guarantee 9: only one of the three addresses in the URL leads to the new Cluster.
+#[tokio::test]
+async fn reinstalled_cluster_is_accepted_later_if_few_addresses_remain() {
+    let (old, new) = tokio::join!(ClusterSet::start_small(), start_single());
+    let proxies = old.proxies();
+    let locks = connect(impatient(), &proxies).await;
+    for proxy in proxies.all().take(2) {
+        proxy.refuse_new_connections();
+        proxy.cut();
+    }
+    hand_over(proxies.for_node(&old.nodes()[2]), &new);
+    eventually("a call succeeds", PATIENCE * 3, async || {
+        lock_exclusive(&locks, "a").await.is_ok()
+    })
+    .await;
+    assert_granted_by(&new, &locks, "b").await;
+}
+
+/// Guarantee 1: a foreign node takes the address of a primary to which a slot is migrating.
+#[tokio::test]
+async fn ask_redirect_is_not_followed_to_a_foreign_node_at_a_known_address() {
+    let (cluster, foreign) = tokio::join!(ClusterSet::start_small(), start_single());
+    let (proxies, nodes, key) = (cluster.proxies(), cluster.nodes(), &keys()[0]);
+    let locks = connect(impatient(), &proxies).await;
+    let slot = slot_of(&format!("lock:{key}"));
+    let ask = Fault::error(&format!("ASK {slot} 127.0.0.1:{}", nodes[2].port()));
+    let source = proxies.for_node(&nodes[0]);
+    source.every_where(Command::is_about_a_lock, ask);
+    hand_over(proxies.for_node(&nodes[2]), &foreign);
+    let error = lock_exclusive(&locks, key).await.unwrap_err();
+    assert!(error.is_unavailable(), "{error}");
+    assert_eq!(foreign.keys("*").await, Vec::<String>::new());
+}
+
 /// Guarantee 9: a node that imports its first slot is not in the slot map yet.
 #[tokio::test]
 async fn ask_redirect_is_followed_to_a_node_with_an_unknown_id() {

@@ -48,6 +48,10 @@ impl SlotMap {
         self.owners.get(usize::from(slot))?.as_ref()
     }
 
+    pub(crate) fn owns_a_slot(&self, node: &Arc<Node>) -> bool {
+        self.owners.iter().flatten().any(|it| Arc::ptr_eq(it, node))
+    }
+
     /// Returns the node with this name, and creates it if necessary.
     pub(crate) fn node(&mut self, name: String, make: impl FnOnce() -> Node) -> Arc<Node> {
         Arc::clone(self.nodes.entry(name).or_insert_with(|| Arc::new(make())))

@@ -9,11 +9,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::map::Range;
 use crate::client::connection::Connection;
 use crate::types::error::{StoreError, StoreErrorKind};
 use crate::util::mutex::lock;
+
+/// A Cluster whose nodes have been replaced by foreign ones for this long has been reinstalled.
+const REINSTALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The node ids in the latest slot map.
 #[derive(Default)]
@@ -26,6 +32,8 @@ struct Ids {
     has_several_primaries: bool,
     /// A connection has reported a listed id.
     has_agreed: bool,
+    /// When a refresh first found only a foreign map, unless a map has been accepted since.
+    missing_since: Option<Instant>,
 }
 
 impl Ids {
@@ -49,6 +57,7 @@ impl Members {
     pub(super) fn update(&self, responder: &Connection, ranges: &[Range]) {
         let primaries: BTreeSet<_> = ranges.iter().filter_map(|it| it.ids.first()).collect();
         let mut ids = lock(&self.0);
+        ids.missing_since = None;
         // An agreement says nothing about another Cluster.
         ids.has_agreed &= ids.are_related_to(responder, ranges);
         ids.listed = ranges.iter().flat_map(|it| &it.ids).cloned().collect();
@@ -60,6 +69,13 @@ impl Members {
     pub(super) fn is_foreign_map(&self, responder: &Connection, ranges: &[Range]) -> bool {
         let ids = lock(&self.0);
         ids.are_reliable() && !ids.are_related_to(responder, ranges)
+    }
+
+    /// Records that a refresh has found only a foreign map. Returns `true` if that has lasted so long
+    /// that the known nodes are not expected back.
+    pub(super) fn note_missing(&self) -> bool {
+        let mut ids = lock(&self.0);
+        ids.missing_since.get_or_insert_with(Instant::now).elapsed() >= REINSTALLED_AFTER
     }
 
     /// Fails if the connection leads to a node that is not in the map, or to one that could not
