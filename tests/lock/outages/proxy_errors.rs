@@ -1,6 +1,7 @@
 //! A proxy that replies with an error to each command while its server is down. Such a reply does
 //! not show whether the command was executed, so every call needs a cleanup, and that fails too.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockManager, redis};
@@ -149,4 +150,21 @@ async fn backlog_of_a_quorum_server_does_not_delay_the_cleanup_on_another() {
 
     proxies[0].clear_faults();
     locks.shutdown(PATIENCE).await.unwrap();
+}
+
+/// Guarantee 3: every other undo fails. Eight permits that return four times a second would need over a
+/// minute for these keys.
+#[tokio::test]
+async fn keys_are_cleaned_up_promptly_if_only_some_undos_fail() {
+    let (server, proxy, locks) = patient_behind_a_proxy().await;
+    proxy.every("SET", lost_reply());
+    let undos = AtomicUsize::new(0);
+    let fails = move |command: &Command| {
+        let is_undo = command.is_about_a_lock() && !command.is("SET");
+        is_undo && undos.fetch_add(1, Ordering::Relaxed).is_multiple_of(2)
+    };
+    proxy.every_where(fails, Fault::error(FAILURE));
+    make_calls(&locks, "order").await;
+    locks.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(server.keys("lock:*").await, Vec::<String>::new());
 }

@@ -2,8 +2,8 @@
 //!
 //! A proxy that answers with errors keeps accepting calls while its server is down, and each call
 //! leaves a cleanup. If each cleanup retried only by its own timer, the retries would grow with the
-//! length of the outage. So a retry also needs one of a few *permits*. It returns its permit
-//! immediately if it succeeds. The permits of failed retries return one at a time.
+//! length of the outage. So a retry also needs one of a few *permits*. The permits of
+//! failed retries return one at a time, or all together as soon as any undo succeeds.
 //!
 //! A few cleanups never run out of permits. A backlog is retried at a fixed rate while the server
 //! fails, and as fast as the server replies once it has recovered.
@@ -11,8 +11,8 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
 
 use crate::util::collections::LiveMap;
 use crate::util::mutex::lock;
@@ -49,6 +49,7 @@ impl Throttles {
             undos: Semaphore::new(self.max_concurrent),
             retries: Arc::new(Semaphore::new(RETRY_PERMITS)),
             last_return: Mutex::new(Instant::now()),
+            has_succeeded: Arc::default(),
         });
         by_server.retain(|_, throttle| throttle.strong_count() > 0);
         by_server.insert(server, Arc::downgrade(&throttle));
@@ -62,9 +63,17 @@ pub(super) struct Throttle {
     retries: Arc<Semaphore>,
     /// When the permit of the latest failed retry returns.
     last_return: Mutex<Instant>,
+    has_succeeded: Arc<Notify>,
 }
 
 impl Throttle {
+    /// Returns the permits of all failed retries. Otherwise a server that fails only some commands
+    /// would get fewer undos than it needs.
+    pub(super) fn on_success(&self) {
+        *lock(&self.last_return) = Instant::now();
+        self.has_succeeded.notify_waiters();
+    }
+
     /// Waits until another undo may be in flight.
     pub(super) async fn undo_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.undos.acquire().await.ok()
@@ -87,15 +96,20 @@ pub(super) struct RetryPermit {
 }
 
 impl RetryPermit {
-    /// Returns the permit of a failed retry, one interval after the previous such permit.
-    pub(super) fn return_later(self) {
+    /// Returns the permit of a failed retry, one interval after the previous such permit. If the keys
+    /// have moved to the server of another throttle, the failure says nothing about this one.
+    pub(super) fn return_later(self, current: &Arc<Throttle>) {
+        if !Arc::ptr_eq(&self.throttle, current) {
+            return;
+        }
         let at = {
             let mut last_return = lock(&self.throttle.last_return);
             *last_return = Instant::now().max(*last_return) + RETRY_INTERVAL;
             *last_return
         };
+        let has_succeeded = Arc::clone(&self.throttle.has_succeeded).notified_owned();
         tokio::spawn(async move {
-            sleep_until(at).await;
+            timeout_at(at, has_succeeded).await.ok();
             drop(self);
         });
     }
@@ -104,6 +118,18 @@ impl RetryPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Guarantee 3: after a failover, the old primary rejects the first undo of its whole backlog.
+    #[tokio::test(start_paused = true)]
+    async fn permit_returns_immediately_if_the_keys_have_moved() {
+        let (throttles, began) = (Throttles::new(1), Instant::now());
+        let (old, new) = (throttles.of(0), throttles.of(1));
+        for _ in 0..100 {
+            let permit = Arc::clone(&old).retry_permit().await;
+            permit.unwrap().return_later(&new);
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    }
 
     /// Guarantee 5: the nodes of a Cluster are replaced over time.
     #[test]

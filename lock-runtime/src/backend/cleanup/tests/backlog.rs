@@ -154,3 +154,13 @@ async fn undo_is_not_repeated_if_the_connection_closes_after_the_error_reply() {
     clean_up_in(&in_doubt, &*backend, &Throttles::new(1), request).await;
     assert_eq!(lock(&backend.undone).len(), 1);
 }
+
+/// Guarantee 3: a server that fails every third undo gets as many as it needs.
+#[tokio::test(start_paused = true)]
+async fn intermittent_errors_build_no_backlog() {
+    let replies = [Reply::Timeout, Reply::Gone, Reply::Gone].repeat(1_000);
+    let (backend, _) = Scripted::start(&replies);
+    let (began, failed) = (Instant::now(), (Settled::UndoFailed, Duration::ZERO));
+    backlog(&*backend, 500, SECOND / 100, failed).await;
+    assert_eq!(began.elapsed().as_secs(), 5);
+}
