@@ -139,15 +139,18 @@ impl Retention {
     /// Returns the end of the retention including the completed work of nested calls, which counts
     /// only once the release starts.
     pub(super) fn until_after_release(&self) -> Option<Moment> {
-        if self.needs_success || self.completed.is_empty() {
+        if self.needs_success {
             return self.until;
         }
         let ends = self.valid_work().map(|work| work.until);
         ends.chain(self.until).reduce(Moment::max)
     }
 
+    #[inline]
     pub(super) fn on_release(&mut self) {
-        self.until = self.until_after_release();
+        if !self.completed.is_empty() {
+            self.until = self.until_after_release();
+        }
     }
 
     fn valid_work(&self) -> impl Iterator<Item = &Completed> {
