@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{process, thread};
 
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
@@ -118,9 +118,12 @@ pub(crate) fn delay_exit_until_logged(delay: ExitDelay) {
 
 /// Waits until the events that are queued now have been logged.
 pub(crate) async fn queued_events_logged() {
-    let (sender, dropped) = oneshot::channel::<()>();
+    let (sender, mut dropped) = oneshot::channel::<()>();
     Reporter::current().drop_when_logged(Box::new(sender));
-    dropped.await.ok();
+    // Awaiting a closed channel would use up the budget of other work in the caller's task.
+    if dropped.try_recv() == Err(TryRecvError::Empty) {
+        dropped.await.ok();
+    }
 }
 
 type Event = Box<dyn FnOnce() + Send>;
