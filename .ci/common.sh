@@ -42,9 +42,9 @@ step() {
     return "$status"
 }
 
-# debug_bench NAME ARGUMENT...: runs a benchmark without optimization, reusing the build of the tests.
+# debug_bench NAME ARGUMENT...: runs a benchmark without optimization, reusing the build of .ci/run.
 debug_bench() {
-    cargo bench --profile dev "${workspace[@]}" --bench "$@"
+    cargo bench --profile dev "${workspace[@]}" --exclude model --bench "$@"
 }
 
 # conda_install PROGRAM PACKAGE: makes a program available on the PATH, from conda-forge if it is missing.
