@@ -13,6 +13,7 @@ mod panicking_subscriber;
 mod queued_events;
 mod repeated_prefix;
 mod spans;
+mod test_output;
 mod warnings;
 
 use std::time::Duration;

@@ -68,6 +68,39 @@ async fn shutdown_waits_for_queued_events_until_its_timeout() {
     assert_eq!(logger::lines_with(&outcome("gone")).len(), 1);
 }
 
+#[tokio::test]
+async fn shutdown_stops_waiting_for_a_logger_that_its_caller_blocks() {
+    if ran_in_separate_process().await {
+        return;
+    }
+    tracing_subscriber::fmt().init();
+    let server = RedisServer::start().await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let _export = std::io::stdout().lock();
+    lost(&locks, &server.url(), "export").await.release().await;
+    let shutdown = tokio::time::timeout(PATIENCE, locks.shutdown(PATIENCE * 2));
+    shutdown.await.expect("it still waits").unwrap();
+}
+
+#[tokio::test]
+async fn shutdown_waits_for_every_event_of_a_slow_logger() {
+    const LOSSES: usize = 60;
+    if ran_in_separate_process().await {
+        return;
+    }
+    logger::install(Level::INFO);
+    logger::set_blocked(true);
+    let server = RedisServer::start().await;
+    let url = server.url();
+    let locks = patient().connect(&url).await.unwrap();
+    let lose = async |key: usize| lost(&locks, &url, &key.to_string()).await.release().await;
+    futures_util::future::join_all((0..LOSSES).map(lose)).await;
+    logger::set_delay(SLOW_LINE / 4);
+    logger::set_blocked(false);
+    locks.shutdown(PATIENCE * 3).await.unwrap();
+    assert_eq!(logger::lines_with(&outcome("gone")).len(), LOSSES);
+}
+
 /// A test can join a thread, and then look for the warning.
 #[tokio::test]
 async fn thread_that_ends_waits_for_the_event_of_its_release() {
