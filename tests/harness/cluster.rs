@@ -23,7 +23,7 @@ pub struct ClusterSet {
     /// Holds the cluster configuration files, which survive a restart. A node blocks while it
     /// rewrites its file after each slot migration, so the directory is in memory, where other disk
     /// activity cannot delay it.
-    _config_dir: TempDir,
+    config_dir: TempDir,
 }
 
 impl ClusterSet {
@@ -76,7 +76,7 @@ impl ClusterSet {
             nodes,
             ids: Vec::new(),
             primaries: 3,
-            _config_dir: config_dir,
+            config_dir,
         };
         set.join().await;
         if !replicas {
@@ -89,7 +89,29 @@ impl ClusterSet {
         set
     }
 
-    async fn join(&mut self) {
+    /// Restarts all nodes without their `nodes.conf`, so that they have new ids and no slots.
+    ///
+    /// # Panics
+    ///
+    /// If a node does not start.
+    pub async fn restart_without_configuration(&self) {
+        for node in &self.nodes {
+            node.kill().await;
+        }
+        for (index, node) in self.nodes.iter().enumerate() {
+            let file = self.config_dir.path().join(format!("{index}.conf"));
+            std::fs::remove_file(file).expect("the node has written its configuration");
+            node.restart().await;
+        }
+    }
+
+    /// Creates the cluster from nodes that have no configuration.
+    ///
+    /// # Panics
+    ///
+    /// If the nodes do not form a cluster.
+    pub async fn join(&mut self) {
+        self.ids.clear();
         let third = SLOTS / 3 + 1;
         for (index, node) in self.nodes.iter().enumerate() {
             self.ids.push(node.call(&["CLUSTER", "MYID"]).await);

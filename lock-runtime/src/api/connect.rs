@@ -18,7 +18,7 @@ use crate::client::router::cluster::Cluster;
 use crate::client::router::node::{Endpoint, Node};
 use crate::client::router::sentinel::Sentinels;
 use crate::observe;
-use crate::types::error::{StoreError, StoreErrorKind, needs_runtime};
+use crate::types::error::{Retry, StoreError, StoreErrorKind, needs_runtime};
 use crate::util::backoff::Backoff;
 
 /// The range of pauses between attempts while the servers are unavailable.
@@ -247,7 +247,7 @@ impl Servers {
 fn is_mistake(error: &StoreError) -> bool {
     match error.kind() {
         StoreErrorKind::Configuration => true,
-        StoreErrorKind::Refused => !error.is_temporary(),
+        StoreErrorKind::Refused => error.retry() != Retry::Always,
         _ => false,
     }
 }

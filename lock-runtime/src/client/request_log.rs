@@ -32,6 +32,9 @@ pub(crate) trait RequestLog: Sync {
     /// Records that an attempt got an error reply that does not show whether it was executed.
     fn note_unclear_error(&self) {}
 
+    /// Records that an attempt stays in the log although its reply has arrived.
+    fn note_reply(&self, _id: usize) {}
+
     /// Returns `true` if an attempt has no reply and may have been executed.
     fn has_unresolved(&self) -> bool {
         false

@@ -1,4 +1,4 @@
-//! Rate-limits the logging of usage errors, because an incorrect call fails every time it runs.
+//! Rate-limits warnings that would otherwise repeat with every call or retry, such as usage errors.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -5,6 +5,8 @@
 //! |---|---|
 //! | The error that a call returns during the outage | `unavailable` |
 //! | The first calls after the outage | `recovery` |
+//! | Waiting calls during a planned restart or failover | `maintenance` |
+//! | Which errors a waiter outlasts, and what that costs | `waiters` |
 //! | A lock that is already held | `server_conditions` |
 //! | An error reply that the manager retries, such as `LOADING` | `temporary_errors` |
 //! | A connection that the server closes as soon as it is opened | `turned_away` |
@@ -13,6 +15,7 @@
 //! | Cleanups behind a proxy that replies with errors | `proxy_errors` |
 
 mod late_replies;
+mod maintenance;
 mod proxy_errors;
 mod recovery;
 mod server_conditions;
@@ -20,3 +23,4 @@ mod slow_server;
 mod temporary_errors;
 mod turned_away;
 mod unavailable;
+mod waiters;

@@ -10,7 +10,7 @@ use tests::quorum::url_of;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually, free_port};
 
-use crate::support::{expect_busy, lock_exclusive};
+use crate::support::{TTL, expect_busy, lock_exclusive};
 
 /// Returns a key of each of the three primaries.
 fn keys() -> [String; 3] {
@@ -218,6 +218,23 @@ async fn first_call_succeeds_after_the_cluster_is_reinstalled() {
             hand_over(address, node);
         }
         assert_served_by(&new, &locks).await;
+    }
+}
+
+/// Guarantee 9: the nodes have new ids and no slots until the Cluster is created again.
+#[tokio::test]
+async fn calls_with_wait_succeed_after_the_cluster_is_created_again() {
+    let mut cluster = ClusterSet::start_small().await;
+    let builder = patient().response_timeout(Duration::from_secs(1));
+    let locks = builder.connect(&cluster.url()).await.unwrap();
+    cluster.restart_without_configuration().await;
+    let calls = keys().map(|key| tokio::spawn(locks.lock(key, TTL).wait(PATIENCE * 6).acquire()));
+    for _ in 0..2 {
+        assert_unavailable(&locks, "other", "").await;
+    }
+    cluster.join().await;
+    for call in calls {
+        call.await.unwrap().unwrap().release().await;
     }
 }
 

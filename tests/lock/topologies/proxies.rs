@@ -19,14 +19,14 @@ const TTL: Duration = Duration::from_secs(30);
 
 /// A twemproxy process in front of one server. If it is not installed, `tests/run.sh` leaves out the
 /// tests with `through_twemproxy` in their names.
-struct Twemproxy {
-    port: u16,
+pub(crate) struct Twemproxy {
+    pub(crate) port: u16,
     _process: Process,
     _directory: TempDir,
 }
 
 impl Twemproxy {
-    async fn start(server: &RedisServer, password: Option<&str>) -> Self {
+    pub(crate) async fn start(server: &RedisServer, password: Option<&str>) -> Self {
         let port = free_port();
         let directory = temp_dir();
         let auth = password
@@ -217,6 +217,48 @@ async fn manager_still_uses_resp3_if_one_handshake_is_cut_off() {
     proxy.next("HELLO", Fault::CutRequest);
     lock_and_release(&patient().connect(&proxy.url()).await.unwrap()).await;
     assert!(used_resp3(&proxy));
+}
+
+/// Guarantee 10: several balancers share an address, and some of them have no server yet.
+#[tokio::test]
+async fn balancers_without_a_server_are_not_mistaken_for_twemproxy() {
+    let server = RedisServer::start().await;
+    // Each bit closes one of the first four connections.
+    for closed in 0..16_u64 {
+        let proxy = Proxy::start(server.port());
+        proxy.every_where(
+            move |command| (closed >> (command.connection - 1)) & 1 == 1,
+            Fault::CutRequest,
+        );
+        let mut locks = None;
+        eventually("the manager connects", PATIENCE, async || {
+            locks = patient().connect(&proxy.url()).await.ok();
+            locks.is_some()
+        })
+        .await;
+        lock_and_release(&locks.unwrap()).await;
+        assert!(used_resp3(&proxy), "{closed:04b}");
+    }
+}
+
+#[tokio::test]
+async fn proxy_may_disconnect_on_any_command_of_the_handshake() {
+    let server = RedisServer::start().await;
+    for name in ["HELLO", "CLIENT", "SCRIPT", "SUBSCRIBE"] {
+        let proxy = Proxy::start(server.port());
+        proxy.every(name, Fault::CutRequest);
+        lock_and_release(&patient().connect(&proxy.url()).await.unwrap()).await;
+    }
+}
+
+#[tokio::test]
+async fn error_of_a_closed_connection_names_a_proxy_without_a_server() {
+    let balancer = Proxy::start(free_port());
+    for scheme in ["redis", "rediss"] {
+        let url = format!("{scheme}://127.0.0.1:{}", balancer.port());
+        let error = patient().connect(&url).await.unwrap_err().to_string();
+        assert!(error.contains("proxy") && error.contains("TLS"), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ const TTL: Duration = Duration::from_secs(30);
 const KEY: &str = "lock:order:1";
 
 /// Starts a primary and a synchronized replica.
-async fn start_with_replica() -> (RedisServer, RedisServer) {
+pub(crate) async fn start_with_replica() -> (RedisServer, RedisServer) {
     let primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await;
     let port = primary.port().to_string();
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await;

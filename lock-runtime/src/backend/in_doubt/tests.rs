@@ -92,3 +92,25 @@ fn the_late_reply_to_a_handoff_passes_to_the_release_of_the_holder() {
     drop(releases);
     assert!(holder.late_release.is_pending());
 }
+
+/// Guarantee 5. A request without a reply can still arrive, so it is never forgotten.
+#[test]
+fn of_many_failed_requests_only_the_first_and_the_latest_are_kept() {
+    let sent = [(); 300].map(|()| Arc::new(Executed) as Arc<dyn SentRequest>);
+    for unanswered in [None, Some(0), Some(1), Some(150), Some(299)] {
+        let in_doubt = InDoubt::default();
+        for (index, request) in sent.iter().enumerate() {
+            in_doubt.sent(Arc::clone(request)).unwrap();
+            if unanswered != Some(index) {
+                in_doubt.failed();
+                in_doubt.replied(request_id(request));
+            }
+        }
+        let kept = in_doubt.requests();
+        assert!(kept.len() < 10, "{}", kept.len());
+        for index in [0, 299].into_iter().chain(unanswered) {
+            assert!(kept.iter().any(|it| Arc::ptr_eq(it, &sent[index])));
+        }
+        assert_eq!(in_doubt.have_all_failed(), unanswered.is_none());
+    }
+}

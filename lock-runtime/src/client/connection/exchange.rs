@@ -97,10 +97,14 @@ impl<'a> Exchange<'a> {
                 }
                 is_clear
             }
-            Err(_) => false,
+            // Too few replicas have acknowledged the write.
+            Err(Failure::Store(_)) => false,
+            Err(Failure::Closed(_)) => return,
         };
         if is_resolved {
             self.log.resolve(self.id);
+        } else {
+            self.log.note_reply(self.id);
         }
     }
 }

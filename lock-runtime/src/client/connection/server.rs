@@ -10,7 +10,7 @@ use crate::client::hooks::{Hooks, ServerObserver};
 use crate::client::script::{NO_OP, Script};
 use crate::client::script_access::{NativeSupport, ScriptAccess};
 use crate::client::timeout::Urgency;
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::types::error::{Retry, StoreError, StoreErrorKind};
 
 /// The kind of server that the URL promises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,25 +26,24 @@ pub(crate) enum Expected {
 impl Expected {
     /// Rejects another kind of server. Properties that the server does not report are not checked.
     pub(super) fn check(self, hello: &Value) -> Result<(), StoreError> {
-        let (kind, text) = match (property(hello, "mode"), property(hello, "role")) {
+        let text = match (property(hello, "mode"), property(hello, "role")) {
             _ if self == Self::ClusterNode => return Ok(()),
-            (Some("cluster"), _) => (
-                StoreErrorKind::Configuration,
-                "this server is a node of a cluster: write redis+cluster:// instead of redis://",
-            ),
-            (Some("sentinel"), _) => (
-                StoreErrorKind::Configuration,
+            (Some("cluster"), _) => {
+                "this server is a node of a cluster: write redis+cluster:// instead of redis://"
+            }
+            (Some("sentinel"), _) => {
                 "this server is a Sentinel, which stores no keys: write redis+sentinel://host:26379/NAME, where NAME is \
-                 the primary's name in the Sentinel configuration",
-            ),
-            (_, Some("replica" | "slave")) => (
-                StoreErrorKind::Refused,
-                "READONLY this server is a replica and cannot grant locks: connect to its primary, or write \
-                 redis+sentinel://host:26379/NAME to find the primary through Sentinel",
-            ),
+                 the primary's name in the Sentinel configuration"
+            }
+            (_, Some("replica" | "slave")) => {
+                let text = "READONLY this server is a replica and cannot grant locks: connect to its primary, or write \
+                            redis+sentinel://host:26379/NAME to find the primary through Sentinel";
+                let error = StoreError::new(StoreErrorKind::Refused, text);
+                return Err(error.with_retry(Retry::IfWaiting));
+            }
             _ => return Ok(()),
         };
-        Err(StoreError::new(kind, text))
+        Err(StoreError::new(StoreErrorKind::Configuration, text))
     }
 }
 

@@ -24,20 +24,18 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::epochs::Views;
 use crate::client::config::address::{LETTUCE_HINT, NOT_TLS_HINT};
-use crate::client::config::{
-    ConnectConfig, closed_port_hint, is_wrong_password, list_addresses, tls_hint,
-};
+use crate::client::config::{ConnectConfig, closed_port_hint, list_addresses, tls_hint};
 use crate::client::connection::Connection;
 use crate::client::connection::handshake::Handshake;
 use crate::client::connection::login::{self, Greeting};
 use crate::client::connection::pipeline::{Pipeliner, Setup};
 use crate::client::connection::push::Listener;
 use crate::client::encoded::command;
-use crate::client::error::Failure;
+use crate::client::error::{Failure, is_wrong_password};
 use crate::client::router::node::Node;
 use crate::client::slots::Slot;
 use crate::client::timeout::Deadline;
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::types::error::{Retry, StoreError, StoreErrorKind};
 use crate::types::topology::{Server, ServerRole};
 use crate::util::backoff::Backoff;
 
@@ -260,10 +258,13 @@ impl Sentinels {
     }
 
     fn no_primary(&self, cause: Option<StoreError>) -> StoreError {
-        let is_temporary = cause.as_ref().is_some_and(StoreError::is_temporary);
+        let retry = match cause.as_ref().map(|cause| (cause.kind(), cause.retry())) {
+            Some((StoreErrorKind::Refused, Retry::Always)) => Retry::Always,
+            _ => Retry::IfWaiting,
+        };
         let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
         let text = format!("no primary is known for {:?}{cause}", self.name);
-        StoreError::new(StoreErrorKind::Connection, text).temporary(is_temporary)
+        StoreError::new(StoreErrorKind::Connection, text).with_retry(retry)
     }
 
     /// Returns the error for a connection to the primary that was not open by its deadline.

@@ -68,12 +68,11 @@ async fn acl_that_denies_fencing_counters_fails_only_the_fenced_caller() {
     assert_all_served(others).await;
 }
 
-/// A `READONLY`, `OOM` or `NOPERM` reply applies to one request, so it does not fail the
+/// An `OOM` or `NOPERM` reply applies to one request, so it does not fail the
 /// waiters behind the rejected caller (guarantee 4).
 #[tokio::test]
 async fn rejection_fails_only_the_rejected_caller() {
     for refusal in [
-        "READONLY You can't write against a read only replica.",
         "OOM command not allowed when used memory > 'maxmemory'.",
         "NOPERM User svc has no permissions to access one of the keys used as arguments",
     ] {

@@ -73,3 +73,16 @@ async fn redirected_write_still_needs_its_replicas() {
         assert_eq!(kind, Some(StoreErrorKind::NotReplicated), "{redirect}");
     }
 }
+
+/// Guarantee 5. The server is healthy, so the cleanup must not wait as it does after error replies.
+#[tokio::test]
+async fn unacknowledged_retries_leave_few_requests_in_doubt() {
+    let backend = replicated(Some(":0")).await;
+    let (target, in_doubt) = (target("new"), InDoubt::default());
+    for _ in 0..30 {
+        let acquire = backend.acquire(&target, AcquireOptions::default(), &in_doubt);
+        assert!(acquire.await.is_err());
+    }
+    assert!((1..10).contains(&in_doubt.requests().len()));
+    assert!(!in_doubt.have_all_failed());
+}

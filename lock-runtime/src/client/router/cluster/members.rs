@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::map::Range;
 use crate::client::connection::Connection;
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::types::error::{Retry, StoreError, StoreErrorKind};
 use crate::util::mutex::lock;
 
 /// A Cluster whose nodes have been replaced by foreign ones for this long has been reinstalled.
@@ -89,7 +89,9 @@ impl Members {
         match connection.node_id().zip(connection.address()) {
             Some((id, address)) if ids.are_reliable() => {
                 let text = "the node at this address belongs to another cluster";
-                let foreign = || StoreError::new(StoreErrorKind::Configuration, text);
+                // A node that has restarted without its state looks the same until it has slots again.
+                let foreign =
+                    || StoreError::new(StoreErrorKind::Connection, text).with_retry(Retry::Always);
                 Err(id.clone().err().unwrap_or_else(foreign).at(address))
             }
             _ => Ok(()),
