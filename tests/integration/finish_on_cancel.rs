@@ -15,6 +15,7 @@ use tokio::sync::watch;
 mod invalid_calls;
 mod joined_calls;
 mod middleware;
+mod protect;
 mod requests;
 mod servers;
 mod shutdown_recipes;

@@ -241,9 +241,10 @@ fn postgres_recipe() -> String {
     block_containing(&format!("{MANUAL}/orders.md"), "use sqlx::")
 }
 
-/// Returns the recipe that `.ci/long older_tonic` copies from the manual and runs.
-fn older_tonic_recipe() -> String {
-    block_containing(&format!("{MANUAL}/web-services.md"), "tonic_0_14::")
+/// Returns the recipes that only `.ci/long frameworks` copies from the manual and runs.
+fn framework_recipes() -> [String; 3] {
+    let page = format!("{MANUAL}/web-services.md");
+    ["tonic_0_14::", "use poem::", "use salvo::"].map(|text| block_containing(&page, text))
 }
 
 /// Each Rust example in the manual must be either a doctest or a copy of a file that a test runs.
@@ -256,7 +257,8 @@ fn every_rust_example_is_tested() {
         .flat_map(|folder| files(folder, "rs"))
         .map(read)
         .chain([service::end_of_main(), service::serializable_error()])
-        .chain([postgres_recipe(), older_tonic_recipe()])
+        .chain([postgres_recipe()])
+        .chain(framework_recipes())
         .collect();
     for (path, text) in pages() {
         let is_compiled = doctested.contains(&format!("\"{}\"", path.display()))

@@ -12,6 +12,7 @@ const ITEMS: &[(&str, &str)] = &[
         "Faults",
         "give_to go_down go_down_for recover slow_down take_away take_away_after take_away_at_poll",
     ),
+    ("FinishOnCancelLayer", "give_up_after protect"),
     ("FromLockError", ""),
     ("Lease", "is_lost lost()"),
     (
@@ -26,7 +27,7 @@ const ITEMS: &[(&str, &str)] = &[
     ("LockGuard", "detach"),
     (
         "LockManager",
-        "connect connect_lazy from_env inspect list remove scope shutdown snapshot topology",
+        "connect connect_lazy from_env inspect layer() list remove scope shutdown snapshot topology",
     ),
     (
         "LockManagerBuilder",
@@ -39,7 +40,9 @@ const ITEMS: &[(&str, &str)] = &[
         "on_lost() release_on_cancel run() run_with_lease try_acquire",
     ),
     ("Locks", "are_all"),
+    ("Problem", "done_is_ok name_key"),
     ("ReleaseOutcome", "NotHeld Unknown"),
+    ("ScopeLayer", "finish_on_cancel"),
     ("StoreError", ""),
     ("StoreErrorKind", ""),
     ("Succeeded", ""),
@@ -50,10 +53,7 @@ const ITEMS: &[(&str, &str)] = &[
 
 /// Like [`ITEMS`], for those that need a Cargo feature.
 const OPTIONAL_ITEMS: &[(&str, &str)] = &[
-    ("FinishOnCancelLayer", "give_up_after grpc"),
-    ("LockManager", "layer()"),
-    ("Problem", "done_is_ok name_key"),
-    ("ScopeLayer", "finish_on_cancel"),
+    ("FinishOnCancelLayer", "grpc"),
     ("Tls", ""),
     ("actix::refuse", ""),
     ("axum::refuse", ""),
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn optional_items_lead_nowhere_without_their_features() {
-        for code in ["Tls::ca_pem", "locks.layer()", "give_up_after"] {
+        for code in ["Tls::ca_pem", ".grpc()", "record_gauges"] {
             assert!(path_of(code, true).is_some(), "{code}");
             assert_eq!(path_of(code, false), None, "{code}");
         }

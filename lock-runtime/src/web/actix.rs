@@ -10,9 +10,10 @@ use actix_web::http::{StatusCode, header};
 use actix_web::{HttpResponse, ResponseError};
 use tokio::task::futures::TaskLocalFuture;
 
-use super::finish::{FinishOnCancel, FinishOnCancelFuture, FinishOnCancelLayer};
+use super::finish::{FinishOnCancelFuture, FinishOnCancelLayer};
 use super::problem::{CONTENT_TYPE, Problem};
-use super::scope::{ScopeLayer, Scoped};
+use super::scope::ScopeLayer;
+use super::service::{FinishOnCancel, Scoped};
 use crate::api::manager::LockManager;
 use crate::types::error::LockError;
 

@@ -14,7 +14,8 @@ use tonic::{Code, Status};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::finish::{FinishOnCancel, FinishOnCancelFuture, FinishOnCancelLayer};
+use super::finish::{FinishOnCancelFuture, FinishOnCancelLayer};
+use super::service::FinishOnCancel;
 
 impl FinishOnCancelLayer {
     /// Returns the layer for tonic services. It also makes a request stream fail with `ABORTED` if

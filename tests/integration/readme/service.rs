@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use tests::PATIENCE;
 
 use super::{
-    ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, older_tonic_recipe,
+    ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, framework_recipes,
     postgres_recipe, read,
 };
 use crate::frameworks::{send, send_until_reset};
@@ -60,7 +60,11 @@ pub(super) fn serializable_error() -> String {
 fn recipe_modules() -> String {
     let pages = ["errors", "orders", "recipes", "web-services"];
     let pages = pages.map(|page| read(format!("{MANUAL}/{page}.md")));
-    let elsewhere = [end_of_main(), postgres_recipe(), older_tonic_recipe()];
+    let elsewhere = [
+        &[end_of_main(), postgres_recipe()][..],
+        &framework_recipes(),
+    ]
+    .concat();
     let mut modules = Vec::new();
     for (language, code) in pages.iter().flat_map(|page| blocks(page)) {
         // `serve` is for the other web frameworks.

@@ -35,3 +35,11 @@ fn framework_api(layer: FinishOnCancelLayer, routes: tonic::service::Routes) {
 
 const _: fn(FinishOnCancelLayer, Duration) -> FinishOnCancelLayer =
     FinishOnCancelLayer::give_up_after;
+
+/// The result does not borrow the layer.
+fn protect_api<F: Future + Send + 'static>(
+    layer: FinishOnCancelLayer,
+    future: F,
+) -> FinishOnCancelFuture<F> {
+    layer.protect(future)
+}

@@ -1,4 +1,4 @@
-//! A gRPC service on tonic 0.12 or 0.13, built from the manual's recipes. `older-tonic.sh` copies
+//! A gRPC service on tonic 0.12 or 0.13, built from the manual's recipes. `frameworks.sh` copies
 //! them into the project's folder, and runs these tests.
 
 #![cfg(test)]

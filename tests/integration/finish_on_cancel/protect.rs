@@ -1,0 +1,131 @@
+//! `protect` runs a future as the layer runs a request, without any framework.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lock_runtime::{FinishOnCancelLayer, LockError, LockManager, Problem};
+use tests::events::Recorder;
+use tokio::time::{Instant, sleep, timeout};
+use tower::{Layer as _, ServiceExt as _, service_fn};
+
+use super::{Api, Shop, TTL, warnings};
+
+const SECOND: Duration = Duration::from_secs(1);
+const LIMIT: Duration = Duration::from_secs(20);
+
+fn open() -> (LockManager, FinishOnCancelLayer, Arc<Shop>) {
+    let locks = LockManager::in_memory();
+    let layer = locks.layer().finish_on_cancel().give_up_after(LIMIT);
+    (locks, layer, Shop::new(Api::Attribute))
+}
+
+/// Pays, pauses without a lock, and reserves the stock.
+async fn checkout(shop: Arc<Shop>) -> Result<(), LockError> {
+    shop.pay(1).await?;
+    sleep(2 * SECOND).await;
+    shop.reserve_stock().await
+}
+
+async fn leave_after_a_second(request: impl Future) {
+    assert!(timeout(SECOND, request).await.is_err(), "it ended early");
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_is_dropped_before_its_first_lock() {
+    let (locks, layer, shop) = open();
+    let held = locks.lock("stock", TTL).await.unwrap();
+    let own = Arc::clone(&shop);
+    leave_after_a_second(layer.protect(async move { own.reserve_stock().await })).await;
+    held.release().await;
+    sleep(LIMIT).await;
+    assert_eq!(shop.totals(), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_is_dropped_during_its_first_lock_keeps_it_and_finishes() {
+    let (_locks, layer, shop) = open();
+    let request = || layer.protect(checkout(Arc::clone(&shop)));
+    leave_after_a_second(request()).await;
+    let retry = timeout(SECOND, request()).await.expect("it charges again");
+    let problem = Problem::from(retry.unwrap_err());
+    assert_eq!((problem.status(), problem.retry_after()), (409, Some(1)));
+    shop.let_gateway_reply();
+    sleep(LIMIT).await;
+    assert_eq!(shop.totals(), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_is_dropped_between_two_locks_finishes_before_shutdown_returns() {
+    let (locks, layer, shop) = open();
+    shop.let_gateway_reply();
+    leave_after_a_second(layer.protect(checkout(Arc::clone(&shop)))).await;
+    let unfinished = locks.shutdown(Duration::ZERO).await.unwrap_err();
+    assert_eq!((unfinished.requests, unfinished.held.len()), (1, 0));
+    let new_request = layer.protect(checkout(Arc::clone(&shop)));
+    assert!(new_request.await.unwrap_err().is_unavailable());
+    locks.shutdown(LIMIT).await.unwrap();
+    assert_eq!(shop.totals(), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_after_the_first_lock_is_not_retryable() {
+    let (locks, layer, shop) = open();
+    shop.let_gateway_reply();
+    let _held = locks.lock("stock", TTL).await.unwrap();
+    let error = layer.protect(checkout(shop)).await.unwrap_err();
+    assert!(error.is_busy() && !error.is_retryable(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn moved_request_is_dropped_at_the_time_limit() {
+    let (events, _installed) = Recorder::install();
+    let (locks, layer, shop) = open();
+    leave_after_a_second(layer.protect(checkout(shop))).await;
+    let moved = Instant::now();
+    locks.shutdown(TTL).await.unwrap();
+    assert_eq!(moved.elapsed(), LIMIT);
+    assert_eq!(warnings(&events), ["request_unfinished"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_releases_the_lock_and_is_reported() {
+    for leaves in [false, true] {
+        let (events, _installed) = Recorder::install();
+        let (locks, layer, _) = open();
+        let lock = locks.lock("order:1", TTL);
+        let request = layer.protect(async {
+            let _guard = lock.await.unwrap();
+            sleep(2 * SECOND).await;
+            panic!("the handler has a bug");
+        });
+        if leaves {
+            leave_after_a_second(request).await;
+        } else {
+            assert!(tokio::spawn(request).await.unwrap_err().is_panic());
+        }
+        locks.shutdown(LIMIT / 2).await.unwrap();
+        assert_eq!(warnings(&events), ["request_unfinished"]);
+    }
+}
+
+/// The inner lock protects the handler's later steps, and only the outer limit applies.
+#[tokio::test(start_paused = true)]
+async fn protect_inside_a_layer_is_part_of_its_request() {
+    let (events, _installed) = Recorder::install();
+    let (locks, layer, shop) = open();
+    let service = layer.layer(service_fn(|shop: Arc<Shop>| {
+        let inner = layer.clone().give_up_after(SECOND);
+        async move {
+            inner.protect(checkout(Arc::clone(&shop))).await?;
+            shop.reserve_stock().await?;
+            inner.protect(pending::<Result<(), LockError>>()).await
+        }
+    }));
+    leave_after_a_second(service.oneshot(Arc::clone(&shop))).await;
+    let moved = Instant::now();
+    shop.let_gateway_reply();
+    locks.shutdown(TTL).await.unwrap();
+    assert_eq!((shop.totals(), moved.elapsed()), ((1, 2), LIMIT));
+    assert_eq!(warnings(&events), ["request_unfinished"]);
+}
