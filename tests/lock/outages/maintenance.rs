@@ -12,7 +12,7 @@ use tests::quorum::url_of;
 use tests::sentinels::is_synchronized;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{TTL, lock_exclusive};
 use crate::topologies::proxies::Twemproxy;
@@ -72,8 +72,10 @@ async fn assert_outlasts(url: &str, replicas: u32, maintenance: impl Future<Outp
         let builder = builder.replicas(replicas).replicas_within(DOWNTIME / 3);
         builder.connect(url).await.unwrap()
     };
-    let (first, hosts) = tokio::join!(connect(0), join_all((1..=3).map(connect)));
-    let hold = |key| first.lock(key, TTL).wait(PATIENCE).renew().acquire();
+    let hosts = join_all((0..3).map(connect)).await;
+    let first = patient().replicas(replicas).replicas_within(PATIENCE / 2);
+    let first = first.connect(url).await.unwrap();
+    let hold = |key| first.lock(key, TTL).renew().acquire();
     let (report, stock) = tokio::try_join!(hold("report"), hold("stock")).unwrap();
     let work = Work::default();
     let operator = async {
@@ -88,10 +90,11 @@ async fn assert_outlasts(url: &str, replicas: u32, maintenance: impl Future<Outp
         stock.release().await;
         wait_for_turns(&work).await;
         maintenance.await;
-        let remaining = report.remaining();
+        let deadline = || Instant::now() + report.remaining();
+        let before = deadline();
         wait_for_turns(&work).await;
         work.is_stopped.set(true);
-        let is_renewed = async || report.remaining() > remaining;
+        let is_renewed = async || deadline() > before + TTL / 10;
         eventually("the lease is renewed", TTL, is_renewed).await;
         assert!(!report.is_lost() && work.reports.get() == 0);
         assert_eq!(report.release().await, ReleaseOutcome::Released);

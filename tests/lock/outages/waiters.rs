@@ -142,6 +142,24 @@ async fn waiter_outlasts_a_proxy_error_in_the_handshake_but_not_a_rejected_login
     }
 }
 
+/// A quorum tolerates one full server, wherever the URL lists it.
+#[tokio::test]
+async fn waiter_outlasts_the_restart_of_a_quorum_server_beside_a_full_one() {
+    for full in 0..3 {
+        let set = QuorumSet::start(3).await;
+        let (servers, proxies) = (Vec::from_iter(set.servers()), set.proxies());
+        let locks = patient().connect(&url_through(&proxies)).await.unwrap();
+        let waiter = wait_forever(&servers, &locks, "a").await;
+        let restarting = &proxies[(full + 1) % 3];
+        fail_lock_commands(&proxies[full], "OOM command not allowed");
+        fail_lock_commands(restarting, "LOADING Redis is loading");
+        join_all(servers.iter().map(|server| server.flush())).await;
+        wait_for_error(&locks, "a").await;
+        restarting.clear_faults();
+        result_of(waiter).await.unwrap().release().await;
+    }
+}
+
 #[tokio::test]
 async fn waiter_outlasts_a_slot_without_an_owner() {
     let node = start_single().await;
