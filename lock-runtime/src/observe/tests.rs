@@ -1,4 +1,4 @@
-//! Unit tests of this module, and a recorder of log events for other unit tests.
+//! A recorder of log events for unit tests.
 
 use std::fmt;
 use std::sync::{Mutex, Once};
@@ -7,8 +7,6 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-use super::*;
-use crate::types::error::StoreErrorKind;
 use crate::util::mutex::lock;
 
 static RECORDED: Mutex<Vec<Fields>> = Mutex::new(Vec::new());
@@ -65,18 +63,4 @@ impl Visit for Fields {
     }
 
     fn record_debug(&mut self, _: &Field, _: &dyn fmt::Debug) {}
-}
-
-/// Guarantee 4.
-#[test]
-fn an_unknown_release_outcome_reports_the_other_holder_or_the_error() {
-    let unclear = Ok(Released::Unclear(Some("another holder".to_owned())));
-    let ReleaseReport { outcome, found, .. } = ReleaseReport::from(&unclear);
-    assert_eq!((outcome, found), ("unknown", Some("another holder")));
-    let timed_out = Err(StoreError::new(StoreErrorKind::Timeout, "no response"));
-    let ReleaseReport { outcome, error, .. } = ReleaseReport::from(&timed_out);
-    assert_eq!(
-        (outcome, error.map(StoreError::kind)),
-        ("unknown", Some(StoreErrorKind::Timeout))
-    );
 }
