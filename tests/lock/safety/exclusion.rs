@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, redis, redis_lock};
 use tests::history::History;
 use tests::managers::patient;
@@ -20,22 +21,24 @@ async fn section(locks: &LockManager, n: usize, history: &History) -> Result<(),
         lock.token(),
         None,
     );
-    tokio::task::yield_now().await;
+    tokio::time::sleep(Duration::from_millis(2)).await;
     Ok(())
 }
 
-/// 200 tasks compete for 20 keys, without faults (guarantee 1).
+/// 200 tasks compete for 20 keys, without faults (guarantee 1). On Redis, the tasks of each key use
+/// several managers, because the local queue of one manager would exclude them by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_hundred_tasks_on_twenty_keys_exclude_each_other() {
     let server = RedisServer::start().await;
-    for locks in [
-        patient().connect(&server.url()).await.unwrap(),
-        LockManager::in_memory(),
+    let connect = async |_| patient().connect(&server.url()).await.unwrap();
+    for managers in [
+        join_all((0..7).map(connect)).await,
+        vec![LockManager::in_memory()],
     ] {
         let history = History::new();
         let tasks: Vec<_> = (0..200)
             .map(|n| {
-                let locks = locks.clone();
+                let locks = managers[n % managers.len()].clone();
                 let history = history.clone();
                 tokio::spawn(async move {
                     for round in 0..5 {
@@ -49,7 +52,9 @@ async fn two_hundred_tasks_on_twenty_keys_exclude_each_other() {
         }
         assert_eq!(history.len(), 1_000);
         history.assert_clean();
-        locks.shutdown(PATIENCE).await.unwrap();
+        for locks in managers {
+            locks.shutdown(PATIENCE).await.unwrap();
+        }
     }
     assert_eq!(server.keys("*").await, Vec::<String>::new());
 }

@@ -56,20 +56,22 @@ impl Running {
     }
 }
 
-/// The backend under test. Only on Redis can a test read the key directly.
+/// The backend under test.
 enum Backend {
     Redis(RedisServer),
-    Memory,
+    Memory(LockManager),
 }
 
 impl Backend {
+    /// Returns a new manager on Redis, so that Redis answers its calls and not the local queue of
+    /// the holder. An in-memory backend has only one manager.
     async fn manager(&self) -> LockManager {
         match self {
             Self::Redis(server) => patient()
                 .connect(&server.url())
                 .await
                 .expect("the server has just started"),
-            Self::Memory => LockManager::in_memory(),
+            Self::Memory(locks) => locks.clone(),
         }
     }
 
@@ -82,14 +84,19 @@ impl Backend {
                 })
                 .await;
             }
-            Self::Memory => tokio::time::sleep(SHORT).await,
+            Self::Memory(_) => tokio::time::sleep(SHORT).await,
         }
     }
 
     async fn assert_value(&self, expected: Option<&str>) {
-        if let Self::Redis(server) = self {
-            assert_eq!(server.get("lock:order:1").await.as_deref(), expected);
-        }
+        let value = match self {
+            Self::Redis(server) => server.get("lock:order:1").await,
+            Self::Memory(locks) => {
+                let stored = locks.inspect("order:1").await.unwrap();
+                stored.map(|lock| lock.holders[0].token().to_owned())
+            }
+        };
+        assert_eq!(value.as_deref(), expected);
     }
 }
 
@@ -111,7 +118,7 @@ async fn check_release_in_time(backend: Backend) {
     let locks = backend.manager().await;
     let a = begin(&locks, LONG).await;
     backend.assert_value(Some(&a.token)).await;
-    assert!(is_busy(&locks).await);
+    assert!(is_busy(&backend.manager().await).await);
 
     let token = a.token.clone();
     assert_eq!(a.end().await.unwrap(), "the receipt of A");
@@ -165,7 +172,10 @@ async fn check_release_after_takeover(backend: Backend) {
     assert_eq!(a.end().await.unwrap(), "the receipt of A");
 
     backend.assert_value(Some(b.token())).await;
-    assert!(is_busy(&locks).await, "B must still block other callers");
+    assert!(
+        is_busy(&backend.manager().await).await,
+        "B must still block other callers"
+    );
     assert!(!b.is_lost());
     let event = events
         .wait_for(|event| event.field("token") == token && event.level == Level::WARN)
@@ -233,17 +243,17 @@ mod in_memory {
     /// Covers guarantee 3 (no orphaned locks).
     #[tokio::test(start_paused = true)]
     async fn body_that_ends_in_time_releases_its_key() {
-        check_release_in_time(Backend::Memory).await;
+        check_release_in_time(Backend::Memory(LockManager::in_memory())).await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn body_that_outlives_its_lease_returns_its_result_and_the_expiry_is_logged() {
-        check_release_after_expiry(Backend::Memory).await;
+        check_release_after_expiry(Backend::Memory(LockManager::in_memory())).await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn release_after_expiry_does_not_delete_the_next_holders_key() {
-        check_release_after_takeover(Backend::Memory).await;
+        check_release_after_takeover(Backend::Memory(LockManager::in_memory())).await;
     }
 
     #[redis_lock(key = "report", ttl = "30s", manager = locks)]
