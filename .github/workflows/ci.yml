@@ -37,9 +37,21 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v7
-      # Installed here because `.ci/long` skips a step whose toolchain it cannot install.
-      - run: rustup toolchain install 1.89.0 --profile minimal --no-self-update
       - run: .ci/long msrv
+
+  # Compares the public API with the latest release, which is a commit in the history.
+  semver:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          fetch-depth: 0
+      # cargo-semver-checks reads the rustdoc output of only some Rust versions.
+      - run: rustup toolchain install 1.95.0 --profile minimal --no-self-update
+      - run: .ci/long semver
+        env:
+          RUSTUP_TOOLCHAIN: 1.95.0
 
   # Runs the tests that need no Redis server, and starts the command.
   unit-tests:
