@@ -21,6 +21,7 @@ impl LockManager {
     /// A test can give an unmodified service its own in-memory locks:
     ///
     /// ```
+    /// # #[cfg(feature = "axum")] {
     /// use axum::{Router, extract::Path, routing::post};
     /// use lock_runtime::{LockError, LockManager, redis_lock};
     /// use std::time::Duration;
@@ -38,6 +39,7 @@ impl LockManager {
     /// let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60));
     /// let service = routes().layer(layer);
     /// # drop(service);
+    /// # }
     /// ```
     #[must_use]
     pub fn layer(&self) -> ScopeLayer {

@@ -129,3 +129,19 @@ async fn protect_inside_a_layer_is_part_of_its_request() {
     assert_eq!((shop.totals(), moved.elapsed()), ((1, 2), LIMIT));
     assert_eq!(warnings(&events), ["request_unfinished"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn nested_future_finishes_after_another_one_has_reached_its_time_limit() {
+    let (locks, layer, shop) = open();
+    let (inner, own) = (layer.clone(), Arc::clone(&shop));
+    let handler = async move {
+        own.reserve_stock().await.unwrap();
+        leave_after_a_second(inner.protect(pending::<()>())).await;
+        sleep(LIMIT * 2).await;
+        leave_after_a_second(inner.protect(checkout(own))).await;
+    };
+    layer.protect(handler).await;
+    shop.let_gateway_reply();
+    locks.shutdown(TTL).await.unwrap();
+    assert_eq!(shop.totals(), (1, 2));
+}
