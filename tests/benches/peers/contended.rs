@@ -9,6 +9,7 @@ use crate::contenders::{AsyncRedisLock, Baseline, Contender, Key, Product, Rlock
 use crate::contest::{Course, End, Work, contest, round_trip};
 use crate::report::Report;
 use crate::runtimes::Flavour;
+use crate::tuned::{Polling, Tuned};
 use crate::turns::{Entrant, take_turns};
 
 const ROUNDS: usize = 3;
@@ -58,6 +59,12 @@ struct Field {
 }
 
 impl Field {
+    async fn add_each_delay<C: Polling>(&mut self) {
+        self.add::<C>().await;
+        self.add::<Tuned<C, 5>>().await;
+        self.add::<Tuned<C, 1>>().await;
+    }
+
     async fn add<C: Contender>(&mut self) {
         let mut contender = C::connect(&self.bench.place)
             .await
@@ -93,9 +100,9 @@ async fn measure(bench: Bench) -> Measured {
     field.add::<Product>().await;
     // A quick run checks only lock-runtime.
     if !field.bench.quick {
-        field.add::<Rslock>().await;
-        field.add::<Rlock>().await;
-        field.add::<AsyncRedisLock>().await;
+        field.add_each_delay::<Rslock>().await;
+        field.add_each_delay::<Rlock>().await;
+        field.add_each_delay::<AsyncRedisLock>().await;
     }
     let mut measured = field.measured;
     take_turns(&mut measured.entrants, rounds).await;
@@ -107,12 +114,14 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     println!(
         "Each task acquires the lock {} times, holds it for 1 ms and pauses for 5 ms. The minimum wall time is the \
          measured time under the lock plus two round trips per acquisition. The baseline is a single task that \
-         makes the same number of acquisitions.\n",
+         makes the same number of acquisitions. A time after a name is the retry delay, which is otherwise up to \
+         200 ms for rslock, and 100 ms for the other two crates.\n",
         bench.scaled(HOLDS)
     );
     let mut table = Table::new([
         "contender",
         "runtime",
+        "mean wait, ms",
         "p50 wait, ms",
         "p99 wait, ms",
         "p99 / best other crate",
@@ -133,6 +142,7 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
             let row = [
                 entrant.name.to_owned(),
                 flavour.name().to_owned(),
+                mean(entrant).spread(1),
                 entrant.sample(|turn| turn.course.waits.median()).spread(1),
                 p99(entrant).spread(1),
                 best.map(|best| format!("{:.3}", p99(entrant).median() / best))
@@ -147,6 +157,10 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
         judge(flavour, &measured, report);
     }
     println!("{}", table.markdown());
+}
+
+fn mean(entrant: &Entrant<Turn>) -> Sample {
+    entrant.sample(|turn| turn.course.waits.sum() / turn.course.waits.len() as f64)
 }
 
 fn p99(entrant: &Entrant<Turn>) -> Sample {

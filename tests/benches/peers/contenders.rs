@@ -380,7 +380,10 @@ impl Contender for Pushed {
 
 /// The crate `rslock`.
 #[derive(Clone)]
-pub(crate) struct Rslock(rslock::LockManager);
+pub(crate) struct Rslock(pub(crate) rslock::LockManager);
+
+/// `rslock` with a retry delay of up to 5 ms.
+pub(crate) type TunedRslock = crate::tuned::Tuned<Rslock, 5>;
 
 impl Contender for Rslock {
     const NAME: &'static str = "rslock 0.10";
@@ -406,13 +409,16 @@ impl Contender for Rslock {
 
 /// The crate `rlock`.
 #[derive(Clone)]
-pub(crate) struct Rlock(rlock::async_lock::RLock);
+pub(crate) struct Rlock(rlock::async_lock::RLock, pub(crate) rlock::AcquireOptions);
 
 impl Contender for Rlock {
     const NAME: &'static str = "rlock 0.2";
 
     async fn connect(at: &Place) -> Outcome<Self> {
-        Ok(Self(rlock::async_lock::RLock::new(&*at.url).await?))
+        Ok(Self(
+            rlock::async_lock::RLock::new(&*at.url).await?,
+            rlock::AcquireOptions::default(),
+        ))
     }
 
     async fn cycle(&mut self, key: &Key) -> Outcome<()> {
@@ -423,7 +429,10 @@ impl Contender for Rlock {
     where
         B: Future<Output = T> + Send,
     {
-        let mut guard = self.0.acquire_mutex(&key.name).await?;
+        let mut guard = self
+            .0
+            .acquire_mutex_with_options(&key.name, self.1.clone())
+            .await?;
         let output = body.await;
         guard.release().await?;
         Ok(output)
@@ -439,7 +448,10 @@ impl Droppable for Rlock {
 
 /// The crate `async-redis-lock`.
 #[derive(Clone)]
-pub(crate) struct AsyncRedisLock(async_redis_lock::Locker);
+pub(crate) struct AsyncRedisLock(
+    async_redis_lock::Locker,
+    pub(crate) async_redis_lock::Options,
+);
 
 impl Contender for AsyncRedisLock {
     const NAME: &'static str = "async-redis-lock 0.4";
@@ -447,6 +459,8 @@ impl Contender for AsyncRedisLock {
     async fn connect(at: &Place) -> Outcome<Self> {
         Ok(Self(
             async_redis_lock::Locker::from_redis_url(&at.url).await?,
+            // The default timeout is 1 s, and some waits here are longer.
+            async_redis_lock::Options::new().timeout(None),
         ))
     }
 
@@ -459,9 +473,7 @@ impl Contender for AsyncRedisLock {
     where
         B: Future<Output = T> + Send,
     {
-        // The default timeout is 1 s, and some waits here are longer.
-        let options = async_redis_lock::Options::new().timeout(None);
-        let lock = self.0.acquire_with_options(&options, &key.name).await?;
+        let lock = self.0.acquire_with_options(&self.1, &key.name).await?;
         let output = body.await;
         lock.release().await?;
         Ok(output)
@@ -479,7 +491,7 @@ impl Droppable for AsyncRedisLock {
 /// `$name`.
 macro_rules! with_contender {
     ($name:expr, |$contender:ident| $work:expr) => {
-        with_contender!(@ $name, $contender, $work, Product InBackground Baseline Pushed Rslock Rlock AsyncRedisLock)
+        with_contender!(@ $name, $contender, $work, Product InBackground Baseline Pushed Rslock TunedRslock Rlock AsyncRedisLock)
     };
     (@ $name:expr, $contender:ident, $work:expr, $($kind:ident)*) => {
         match $name {

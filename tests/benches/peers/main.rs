@@ -50,6 +50,7 @@ mod server_cpu;
 mod starvation;
 mod survivors;
 mod topologies;
+mod tuned;
 mod turns;
 mod uncontended;
 

@@ -9,7 +9,7 @@ use tests::process::Process;
 
 use crate::Bench;
 use crate::children::{self, Part};
-use crate::contenders::{Contender, Key};
+use crate::contenders::{Contender, Key, TunedRslock};
 use crate::contest::{Course, End, Work, contest, round_trip};
 use crate::report::Report;
 use crate::runtimes::Flavour;
@@ -231,7 +231,8 @@ async fn measure(bench: Bench, flavour: Flavour) -> Measured {
     let over = bench.window(WINDOW);
     let mut entrants = Vec::new();
     let mut windows = Vec::new();
-    for &name in bench.contenders() {
+    let tuned = (!bench.quick).then_some(TunedRslock::NAME);
+    for &name in bench.contenders().iter().chain(&tuned) {
         windows.push(window(&bench, flavour, name, Crowd::ordinary(Until::Over(over))).await);
         let bench = bench.clone();
         entrants.push(Entrant::new(name, move || {
