@@ -142,6 +142,23 @@ async fn waiter_outlasts_a_proxy_error_in_the_handshake_but_not_a_rejected_login
     }
 }
 
+/// Guarantee 9. A URL can have a password before its server does, as while a password is introduced.
+#[tokio::test]
+async fn waiter_outlasts_a_disconnect_in_the_handshake_if_the_server_needs_no_password() {
+    for (user, query) in [("", ""), ("default", ""), ("default", "?protocol=2")] {
+        let server = RedisServer::start().await;
+        let proxy = Proxy::start(server.port());
+        let url = format!("redis://{user}:any@127.0.0.1:{}{query}", proxy.port());
+        let locks = patient().connect(&url).await.unwrap();
+        let waiter = wait_forever(&[&server], &locks, "a").await;
+        proxy.next("HELLO", Fault::CutRequest);
+        proxy.cut();
+        server.del("lock:a").await;
+        let result = result_of(waiter).await;
+        assert!(result.is_ok(), "{url}: {result:?}");
+    }
+}
+
 /// A quorum tolerates one full server, wherever the URL lists it.
 #[tokio::test]
 async fn waiter_outlasts_the_restart_of_a_quorum_server_beside_a_full_one() {
