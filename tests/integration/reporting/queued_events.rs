@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use std::{env, process, thread};
 
 use fork::{Fork, fork, waitpid};
+use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{LockGuard, LockManager};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tests::managers::patient;
@@ -91,10 +92,13 @@ async fn shutdown_waits_for_every_event_of_a_slow_logger() {
     logger::install(Level::INFO);
     logger::set_blocked(true);
     let server = RedisServer::start().await;
-    let url = server.url();
-    let locks = patient().connect(&url).await.unwrap();
-    let lose = async |key: usize| lost(&locks, &url, &key.to_string()).await.release().await;
-    futures_util::future::join_all((0..LOSSES).map(lose)).await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let hold = |key: usize| locks.lock(key.to_string(), PATIENCE).renew().acquire();
+    let guards = try_join_all((0..LOSSES).map(hold)).await.unwrap();
+    server.flush().await;
+    let are_lost = async || guards.iter().all(|guard| guard.is_lost());
+    eventually("the renewals find the losses", PATIENCE, are_lost).await;
+    join_all(guards.into_iter().map(LockGuard::release)).await;
     logger::set_delay(SLOW_LINE / 4);
     logger::set_blocked(false);
     locks.shutdown(PATIENCE * 3).await.unwrap();
