@@ -149,8 +149,9 @@ impl Client {
         Box::pin(async move { Ok(self.execute(command, &Unlogged, &[], deadline).await?) })
     }
 
-    /// Waits until the route has a connection that is not behind. A request that has had to wait,
-    /// now or in an earlier call with this record, is also [paced](super::connection::backlog).
+    /// Waits until the route has a connection that is not behind. A request that has had to wait or
+    /// has had a late error, now or in an earlier call with this record, is also
+    /// [paced](super::connection::backlog).
     pub(crate) async fn admit(
         &self,
         route: &Route,
@@ -263,8 +264,12 @@ impl Client {
                 result = self
                     .send(&call, &mut route, &connection, encoded.0, sent)
                     .await;
-                if let Some(permit) = admitted.permit {
-                    permit.note_reply();
+                // A proxy may answer a command without a key itself.
+                if let Some(owned) = connection.as_owned()
+                    && command.key().is_some()
+                    && owned.note_result(&result, sent, self.timeout_of(&call), admitted.permit)
+                {
+                    log.begin_delay();
                 }
             }
             match result {

@@ -49,13 +49,13 @@ pub(crate) trait RequestLog: Sync {
         None
     }
 
-    /// Records that a request has to wait in the process.
+    /// Records that a request has to wait in the process, or that its retries must be paced.
     fn begin_delay(&self) {}
 
     /// Records that the request is about to be sent after its delay.
     fn end_delay(&self) {}
 
-    /// Returns `true` if a request has had to wait, so that the caller is part of a backlog.
+    /// Returns `true` after [`begin_delay`](Self::begin_delay): the caller is part of a backlog.
     fn has_been_delayed(&self) -> bool {
         false
     }

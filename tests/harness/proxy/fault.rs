@@ -39,7 +39,8 @@ pub enum Fault {
     /// reply.
     CutReply,
     /// The server executes the request, but the client receives these bytes instead of the reply.
-    /// This simulates, for example, a Redis proxy that returns a timeout error.
+    /// This simulates, for example, a Redis proxy that returns a timeout error. The [`Flow`] of the
+    /// replies applies to them.
     ReplaceReply(Vec<u8>),
     /// The client receives these bytes, such as `-LOADING ...\r\n`, and the request never reaches
     /// the server.

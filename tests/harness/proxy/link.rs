@@ -398,7 +398,7 @@ impl Link {
             ReplyAction::Swallowed => None,
             ReplyAction::Replaced(by) => {
                 bytes = by;
-                Some(When::Now)
+                self.by_flow(Direction::Replies)
             }
             ReplyAction::Delayed(delay) => Some(When::At(Instant::now() + delay)),
             ReplyAction::Delivered(when) => Some(when),

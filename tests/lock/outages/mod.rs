@@ -13,10 +13,12 @@
 //! | One reply that arrives after the response timeout | `late_replies` |
 //! | The load that the library puts on a slow server | `slow_server` |
 //! | Cleanups behind a proxy that replies with errors | `proxy_errors` |
+//! | Retries behind a proxy that times out before the manager | `proxy_timeouts` |
 
 mod late_replies;
 mod maintenance;
 mod proxy_errors;
+mod proxy_timeouts;
 mod recovery;
 mod server_conditions;
 mod slow_server;

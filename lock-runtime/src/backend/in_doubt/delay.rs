@@ -14,7 +14,8 @@ impl Delay {
         lock(&self.0).0 = true;
     }
 
-    /// Returns `true` if a request has had to wait, so that the caller is part of a backlog.
+    /// Returns `true` if a request has had to wait or has had a late error, so that the caller is
+    /// part of a backlog.
     pub(crate) fn has_begun(&self) -> bool {
         lock(&self.0).0
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use redis::Value;
 
+use super::backlog::FastestReply;
 use super::hello::property;
 use crate::client::config::ConnectConfig;
 use crate::client::hooks::{Hooks, ServerObserver};
@@ -54,6 +55,7 @@ pub(crate) struct ServerState {
     pub(crate) native: NativeSupport,
     pub(crate) scripts: ScriptAccess,
     pub(crate) urgency: Urgency,
+    pub(super) fastest_reply: FastestReply,
 }
 
 impl ServerState {
@@ -64,6 +66,7 @@ impl ServerState {
             native: NativeSupport::default(),
             scripts: ScriptAccess::default(),
             urgency: Urgency::default(),
+            fastest_reply: FastestReply::default(),
         })
     }
 }
