@@ -291,7 +291,7 @@ async fn waiter_fails_at_the_end_of_its_wait_and_leaves_no_key_if_the_replica_ne
 
 /// Guarantees 3 and 13: Redis executes every request, but the proxy reports a failure.
 #[tokio::test]
-async fn two_hours_of_proxy_errors_need_few_cleanups() {
+async fn two_hours_of_proxy_errors_need_one_undo() {
     let server = RedisServer::start().await;
     server.load_scripts().await;
     let proxy = Proxy::start(server.port());
@@ -321,8 +321,9 @@ async fn two_hours_of_proxy_errors_need_few_cleanups() {
     tokio::time::resume();
     locks.shutdown(PATIENCE).await.unwrap();
     assert!(!server.exists("lock:a").await);
-    let cleanups = proxy.commands().len();
-    assert!(cleanups < 20, "{cleanups} cleanups");
+    let ttl = TTL.as_millis().to_string();
+    let is_undo = |command: &Command| command.is_about_a_lock() && !command.words().contains(&ttl);
+    assert_eq!(proxy.commands().into_iter().filter(is_undo).count(), 1);
 }
 
 /// Guarantee 13: the waiters share their attempts to connect, and one warning.
