@@ -8,6 +8,7 @@ mod exit_status;
 mod inspecting;
 #[cfg(target_os = "linux")]
 mod killed_job;
+mod long_scans;
 mod rm_subcommand;
 mod run_subcommand;
 mod scripting;

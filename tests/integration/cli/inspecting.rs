@@ -154,7 +154,7 @@ async fn ls_reports_a_truncated_list() {
     );
     let (status, table, errors) = run(&server, &["ls", "--most", "2"]).await;
     assert_eq!((status, table.lines().count()), (0, 3));
-    assert!(errors.contains("there are more"), "{errors}");
+    assert!(errors.contains("raise --most"), "{errors}");
 }
 
 #[tokio::test]
