@@ -5,6 +5,18 @@ use std::time::Duration;
 use tests::availability::Fault::{Reset, Restart, Slowdown, Stall};
 use tests::availability::{Calls, Scenario, Topology};
 
+/// Returns `true` for a miss that the manual documents as a limit of a proxy with a short timeout.
+/// Such a miss is reported, but does not fail the run.
+pub(crate) fn is_documented(case: &str, miss: &str) -> bool {
+    let is_slower = ["late recovery", "commands per call", "bytes per call"].contains(&miss);
+    let stays_overloaded = ["no recovery", "orphans after cleanup"].contains(&miss);
+    match case {
+        "error-proxy/stall-3s-readers" => is_slower,
+        "error-proxy/stall-3s-readers-busier" => is_slower || stays_overloaded,
+        _ => false,
+    }
+}
+
 /// Returns each case with its name.
 pub(crate) fn all() -> Vec<(&'static str, Scenario)> {
     let mut cases = standalone();
@@ -86,9 +98,18 @@ fn behind_an_error_proxy() -> Vec<(&'static str, Scenario)> {
         has_error_proxy: true,
         ..spread(Scenario::new(fault, seconds))
     };
+    let readers = |capacity| Scenario {
+        calls: Calls::Reading,
+        managers: 1,
+        rate: 25,
+        capacity,
+        ..new(Stall, 3)
+    };
     vec![
         ("error-proxy/restart-5s", new(Restart, 5)),
         ("error-proxy/slowdown-5s", new(Slowdown(0.25), 5)),
+        ("error-proxy/stall-3s-readers", readers(200.0)),
+        ("error-proxy/stall-3s-readers-busier", readers(110.0)),
     ]
 }
 

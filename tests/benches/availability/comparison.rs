@@ -95,8 +95,10 @@ impl Comparison {
         } = self;
         let mut misses = Vec::new();
         let allowed = control.recovery.unwrap_or(scenario.observation) + RECOVERY_MARGIN;
-        if library.recovery.is_none_or(|recovery| recovery > allowed) {
-            misses.push("recovery".to_owned());
+        match library.recovery {
+            None => misses.push("no recovery".to_owned()),
+            Some(recovery) if recovery > allowed => misses.push("late recovery".to_owned()),
+            Some(_) => {}
         }
         if self.command_ratio() > MAX_AMPLIFICATION {
             misses.push("commands per call".to_owned());

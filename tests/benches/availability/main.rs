@@ -2,8 +2,8 @@
 //! 13).
 //!
 //! Each case runs both locks at the same time, on separate servers with the same load and fault.
-//! The program fails if the library misses a target. The servers' capacity is modelled, so an
-//! unoptimized build gives valid results:
+//! The program fails if the library misses a target, unless the miss is [documented](cases::is_documented).
+//! The servers' capacity is modelled, so an unoptimized build gives valid results:
 //!
 //! `cargo bench --profile dev --workspace --all-features --bench availability -- [FILTER]...`
 #![allow(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
@@ -49,6 +49,14 @@ struct Outcome {
     name: &'static str,
     cells: Vec<String>,
     misses: Vec<String>,
+}
+
+impl Outcome {
+    fn is_documented(&self) -> bool {
+        // A remark in parentheses is not a miss.
+        let mut misses = self.misses.iter().filter(|miss| !miss.starts_with('('));
+        misses.all(|miss| cases::is_documented(self.name, miss))
+    }
 }
 
 fn main() -> ExitCode {
@@ -156,14 +164,19 @@ fn report(outcomes: &[Outcome]) -> ExitCode {
         .filter(|outcome| !outcome.misses.is_empty())
         .collect();
     for outcome in &failed {
-        println!("MISSED {}: {}", outcome.name, outcome.misses.join("; "));
+        let (name, misses) = (outcome.name, outcome.misses.join("; "));
+        if outcome.is_documented() {
+            println!("MISSED {name}, as documented: {misses}");
+        } else {
+            println!("MISSED {name}: {misses}");
+        }
     }
     println!(
         "{} of {} cases met every target.",
         outcomes.len() - failed.len(),
         outcomes.len()
     );
-    if failed.is_empty() {
+    if failed.iter().all(|outcome| outcome.is_documented()) {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

@@ -6,11 +6,18 @@ use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use super::Calls;
 use super::control::Control;
 
 /// The ttl of each call's lock. It is longer than `Scenario::observation`, so an orphaned key
 /// cannot expire before it is counted.
 const TTL: Duration = Duration::from_secs(30);
+const WAIT: Duration = Duration::from_secs(2);
+const READER_WAIT: Duration = Duration::from_secs(3);
+const BODY: Duration = Duration::from_millis(10);
+/// How long a contended call holds its lock. This is longer than the interval between two calls, so
+/// that they overlap.
+const CONTENDED_BODY: Duration = Duration::from_millis(40);
 
 #[derive(Clone)]
 pub(super) enum Client {
@@ -26,9 +33,14 @@ pub(super) enum Renewed {
 }
 
 impl Client {
-    /// Acquires the lock, holds it for the duration `body` and releases it. Returns whether the
-    /// lock was acquired.
-    pub(super) async fn call(&self, key: &str, wait: Duration, body: Duration) -> bool {
+    /// Acquires the lock, holds it briefly and releases it. Returns whether the lock was acquired.
+    pub(super) async fn call(&self, key: &str, calls: Calls) -> bool {
+        let (wait, body) = match calls {
+            Calls::Plain => (Duration::ZERO, BODY),
+            Calls::Waiting => (WAIT, BODY),
+            Calls::Contended => (WAIT, CONTENDED_BODY),
+            Calls::Reading => (READER_WAIT, BODY),
+        };
         match self {
             Self::Control(control) => {
                 let Some(claim) = control.acquire(key, TTL, wait).await else {
@@ -39,6 +51,11 @@ impl Client {
             }
             Self::Library(locks) => {
                 let request = locks.lock(key, TTL);
+                let request = if calls == Calls::Reading {
+                    request.shared()
+                } else {
+                    request
+                };
                 let request = if wait.is_zero() {
                     request
                 } else {

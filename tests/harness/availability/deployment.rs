@@ -1,6 +1,7 @@
 //! Starts the servers of a scenario behind proxies, and injects the scenario's fault.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use lock_runtime::LockManager;
 
@@ -11,6 +12,7 @@ use crate::quorum::{QuorumSet, url_of};
 use crate::sentinels::SentinelSet;
 use crate::server::RedisServer;
 use crate::slow_server::{SlowServer, Traffic};
+use crate::{PATIENCE, eventually};
 
 /// A server capacity that is effectively unlimited. It applies during setup and warm-up, when all
 /// clients connect within a short time.
@@ -172,6 +174,16 @@ impl Deployment {
             .iter()
             .map(SlowServer::backlog)
             .fold(0.0, f64::max)
+    }
+
+    /// Acquires a lock on the first server, bypassing the proxies, and leaves it to expire.
+    pub(super) async fn lock_directly(&self, key: &str, ttl: Duration) {
+        let (server, ttl) = (&self.servers.primaries()[0], ttl.as_millis().to_string());
+        let set = ["SET", key, "another holder", "NX", "PX", &ttl];
+        eventually("the key is free", PATIENCE, async || {
+            server.call(&set).await
+        })
+        .await;
     }
 
     /// Lists the keys of all servers, bypassing the proxies. A key appears once for each server

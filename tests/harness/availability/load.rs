@@ -14,15 +14,26 @@ use super::deployment::Deployment;
 use super::{Calls, Scenario};
 use crate::lock;
 
-const WAIT: Duration = Duration::from_secs(2);
-const BODY: Duration = Duration::from_millis(10);
-/// How long a contended call holds its lock. This is longer than the interval between two calls, so
-/// that they overlap.
-const CONTENDED_BODY: Duration = Duration::from_millis(40);
 /// A key counts as orphaned this long after its last call ended. Until then, its release may be in
 /// flight.
 const ORPHANED_AFTER: Duration = Duration::from_secs(1);
 const RECOVERED: f64 = 0.9;
+/// The key of [`Calls::Reading`].
+const READ_KEY: usize = 0;
+/// How long before the fault the writer acquires its lock, so that the readers find it held.
+const WRITER_LEAD: Duration = Duration::from_millis(200);
+
+fn name_of(key: usize) -> String {
+    format!("call:{key:06}")
+}
+
+/// Locks the readers' key as a writer in another process would, until the end of the fault.
+pub(super) async fn start_writer(scenario: &Scenario, deployment: &Deployment) {
+    let key = format!("lock:{}", name_of(READ_KEY));
+    let ttl = WRITER_LEAD + scenario.fault_length;
+    deployment.lock_directly(&key, ttl).await;
+    sleep(WRITER_LEAD).await;
+}
 
 struct Call {
     key: usize,
@@ -134,13 +145,6 @@ async fn offer(
     history: Arc<Mutex<History>>,
     mut stopped: oneshot::Receiver<()>,
 ) {
-    let is_contended = scenario.calls == Calls::Contended;
-    let wait = if scenario.calls == Calls::Plain {
-        Duration::ZERO
-    } else {
-        WAIT
-    };
-    let body = if is_contended { CONTENDED_BODY } else { BODY };
     let mut ticks = interval(Duration::from_secs(1) / scenario.rate);
     let mut calls = JoinSet::new();
     for (number, client) in clients.iter().cloned().cycle().enumerate() {
@@ -148,10 +152,10 @@ async fn offer(
             due = ticks.tick() => due,
             _ = &mut stopped => break,
         };
-        let key = if is_contended && number % 5 == 4 {
-            number - 1
-        } else {
-            number
+        let key = match (scenario.calls, &client) {
+            (Calls::Contended, _) if number % 5 == 4 => number - 1,
+            (Calls::Reading, Client::Library(_)) => READ_KEY,
+            _ => number,
         };
         lock(&history).0.push(Call {
             key,
@@ -161,7 +165,7 @@ async fn offer(
         });
         let history = Arc::clone(&history);
         calls.spawn(async move {
-            let succeeded = client.call(&format!("call:{key:06}"), wait, body).await;
+            let succeeded = client.call(&name_of(key), scenario.calls).await;
             let call = &mut lock(&history).0[number];
             call.succeeded = succeeded;
             call.ended = Some(Instant::now());

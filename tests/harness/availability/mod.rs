@@ -158,6 +158,9 @@ pub async fn run(scenario: &Scenario, subject: Subject) -> Measurement {
     sleep(scenario.lead_time / 2).await;
 
     let start = Mark::now(&load, &deployment);
+    if scenario.calls == Calls::Reading {
+        load::start_writer(scenario, &deployment).await;
+    }
     deployment.begin_fault(scenario).await;
     sleep(scenario.fault_length / 2).await;
     let middle = Mark::now(&load, &deployment);

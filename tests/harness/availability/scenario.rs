@@ -50,6 +50,9 @@ pub enum Calls {
     Waiting,
     /// Like `Waiting`, but every fifth call needs the key that another manager has just locked.
     Contended,
+    /// All calls read one key, with `wait = "3s"`, and a writer holds that key during the fault. The
+    /// hand-written lock has no read mode, so each of its calls locks a different key.
+    Reading,
 }
 
 /// A deployment, a load and a fault.
