@@ -458,7 +458,10 @@ impl Client {
             error::failed(error)
         };
         // A peer that speaks another protocol would do so again.
-        if call.is_resent || error.kind() == StoreErrorKind::Nonsense || !self.router.reconnects() {
+        if call.is_resent
+            || error.kind() == StoreErrorKind::Nonsense
+            || !self.router.owns_connections()
+        {
             return Err(error);
         }
         call.is_resent = true;

@@ -274,8 +274,8 @@ impl Router {
         self.external().is_some_and(External::never_reconnects)
     }
 
-    /// Returns `true` if the router can open another connection.
-    pub(crate) fn reconnects(&self) -> bool {
+    /// Returns `true` if the router opens its connections itself, and so can replace them.
+    pub(crate) fn owns_connections(&self) -> bool {
         !matches!(self, Self::External(_))
     }
 }
