@@ -103,7 +103,8 @@ mod tests {
         );
     }
 
-    /// Three bytes of a four-byte character would otherwise fit exactly as a replacement character.
+    /// The cut leaves three bytes of a four-byte character. Unless they are dropped, they become a
+    /// replacement character. That has three bytes too, so the second truncation would not remove it.
     #[test]
     fn split_character_is_omitted() {
         let start = "x".repeat(VALUE - 3);

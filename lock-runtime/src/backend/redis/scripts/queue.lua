@@ -125,7 +125,8 @@ local function message_to_first(lock, entry)
   if is_yielding then
     return 'free ' .. entry.value
   elseif not entry.deadline then
-    -- Waiters of format 2 retry by themselves.
+    -- An entry without a deadline is of format 2. Its waiter does not know `next`, and retries on its own timer. So it gets
+    -- an empty message, which only tests whether its process is still there.
     return ''
   end
   local delay = lock.next_in
