@@ -285,7 +285,26 @@ async fn ten_thousand_dropped_guards_leave_no_key_or_renewal() {
         server.keys("*").await.is_empty()
     })
     .await;
-    drop(proxy.take_commands());
+    // A renewal that was left in the schedule would be sent once, and no later than that of a newer
+    // lease with the same ttl. A short lease first outlasts the renewals that were in flight.
+    for ttl_ms in [3_000, 60_000] {
+        drop(proxy.take_commands());
+        let newer = renewed(&locks, &format!("newer:{ttl_ms}"), ttl_ms).await;
+        let is_renewed = async || {
+            let mut commands = proxy.commands().into_iter();
+            commands.any(|command| command.is_script_on(newer.key()))
+        };
+        eventually("the newer lease is renewed", TTL, is_renewed).await;
+    }
+    let commands = proxy.take_commands();
+    let requests_with_ttl = |prefix: &str| {
+        let texts = commands.iter().map(ToString::to_string);
+        let has_ttl = |text: &String| text.contains(prefix) && text.contains(" 60000");
+        texts.filter(has_ttl).count()
+    };
+    // The newer lease has its acquisition and a renewal.
+    assert!(requests_with_ttl("lock:newer:") >= 2);
+    assert_eq!(requests_with_ttl("lock:order:"), 0);
     // Drop more guards, this time while some of their renewals are in flight.
     for n in 0..60 {
         let guard = renewed(&locks, &format!("order:{n}"), 1_200).await;
