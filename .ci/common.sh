@@ -59,7 +59,10 @@ install_shellcheck() {
     conda_install shellcheck shellcheck && return
     local sudo=()
     [ "$(id -u)" -eq 0 ] || sudo=(sudo)
-    if command -v apt-get >/dev/null; then
+    if [ -n "${NO_SYSTEM_PACKAGES:-}" ]; then
+        echo "Install shellcheck, or unset NO_SYSTEM_PACKAGES, and run this again." >&2
+        return 1
+    elif command -v apt-get >/dev/null; then
         "${sudo[@]}" apt-get update
         "${sudo[@]}" apt-get install -y --no-install-recommends shellcheck
     elif command -v brew >/dev/null; then

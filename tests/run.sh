@@ -4,6 +4,8 @@
 # If an optional program cannot be installed, the tests that need it are left out, and the last lines name them. With CI set,
 # every program is required.
 #
+# With NO_SYSTEM_PACKAGES set, the script installs no system package and never calls sudo.
+#
 # This script must run on bash 3.2, the version that macOS has.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -96,10 +98,26 @@ install_packages() {
         commands+="; $install $names"
     done
     if [ "$manager" = brew ] || [ "$(id -u)" -eq 0 ]; then
+        announce_installation ''
         sh -c "$commands"
     elif command -v sudo >/dev/null; then
-        echo "Installing ${packages[*]} with sudo." >&2
+        announce_installation ' with sudo'
         sudo sh -c "$commands"
+    fi
+}
+
+announce_installation() {
+    echo "Installing ${packages[*]}$1. Set NO_SYSTEM_PACKAGES=1 to install no system package." >&2
+    if [[ $missing == *redis-server* ]]; then
+        echo "The Redis package may start a system service on port 6379, which the tests do not use." >&2
+    fi
+}
+
+# Prints a warning if the server is older than Redis 6.2, and nothing otherwise.
+warning_about_old_redis() {
+    local server="${REDIS_SERVER_BIN:-redis-server}" pattern=' v=(([0-9]+)\.([0-9]+)[.0-9]*)'
+    if [[ $("$server" --version 2>/dev/null) =~ $pattern ]] && ((BASH_REMATCH[2] * 100 + BASH_REMATCH[3] < 602)); then
+        echo "$server is Redis ${BASH_REMATCH[1]}, but the tests need 6.2 or newer. Set REDIS_SERVER_BIN to a newer server."
     fi
 }
 
@@ -146,6 +164,9 @@ check_missing() {
         if [ -n "${CI:-}" ] || [[ $required == *"$program"* ]]; then
             echo "The tests cannot run${CI:+ with CI set}. Missing:$missing." >&2
             print_advice >&2
+            if [[ $missing == *redis-server* ]]; then
+                echo "Set REDIS_SERVER_BIN to use a server outside the PATH. A bare 'cargo test' tests the two crates without one." >&2
+            fi
             exit 1
         fi
     done
@@ -156,11 +177,13 @@ if [ -n "${REDIS_SERVER_BIN:-}" ] && ! is_installed redis-server; then
     exit 1
 fi
 find_missing
-if [ ${#packages[@]} -gt 0 ]; then
+if [ ${#packages[@]} -gt 0 ] && [ -z "${NO_SYSTEM_PACKAGES:-}" ]; then
     install_packages || true
     find_missing
 fi
 check_missing
+old_redis="$(warning_about_old_redis)"
+[ -z "$old_redis" ] || echo "$old_redis" >&2
 
 build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 install_library python redis_py "redis $redis_py"
@@ -182,7 +205,7 @@ done
 # With those that the tests enable, these are all features except tls-rustls-aws-lc. It compiles a large C library that
 # the tests never use, because ring takes precedence.
 set -- cargo test --workspace --features lock-runtime/cli,lock-runtime/tls-native --locked "$@"
-[ -n "$missing" ] || exec "$@"
+[ -n "$missing$old_redis" ] || exec "$@"
 
 status=0
 "$@" || status=$?
@@ -190,4 +213,5 @@ for program in $missing; do
     echo "Left out because $program is missing: the tests with '$(tests_of "$program")' in their names." >&2
 done
 print_advice >&2
+[ -z "$old_redis" ] || echo "$old_redis" >&2
 exit "$status"

@@ -99,8 +99,61 @@ fn user_without_sudo_gets_one_command_that_installs_everything() {
         "The tests cannot run. Missing: redis-server openssl node.\n\
          To install the missing packages, run this as root:\n    \
          apt-get update && apt-get install -y --no-install-recommends \
-         redis-server pkg-config libssl-dev nodejs npm\n"
+         redis-server pkg-config libssl-dev nodejs npm\n\
+         Set REDIS_SERVER_BIN to use a server outside the PATH. \
+         A bare 'cargo test' tests the two crates without one.\n"
     );
+}
+
+/// Returns a machine whose `sudo` and `apt-get` only print their names.
+fn machine_of_user(id: u32) -> Machine {
+    let machine = Machine::new();
+    machine.stub("id", &format!("echo {id}"));
+    machine.stub("sudo", r#"echo "called sudo"; exec "$@""#);
+    machine.stub("apt-get", r#"echo "called apt-get""#);
+    machine
+}
+
+#[test]
+fn no_system_package_is_installed_if_the_user_declines() {
+    for id in [0, 1000] {
+        let machine = machine_of_user(id);
+        machine.remove(OPTIONAL);
+        assert!(machine.run(r#""$0""#).output.contains("called apt-get"));
+
+        let run = machine.run(r#"NO_SYSTEM_PACKAGES=1 "$0""#);
+        assert!(!run.output.contains("called"), "{}", run.output);
+        assert!(run.errors.contains(LEFT_OUT), "{}", run.errors);
+        assert_eq!(run.status, 0);
+
+        machine.remove("redis-server");
+        let run = machine.run(r#"NO_SYSTEM_PACKAGES=1 "$0""#);
+        assert_eq!((run.status, &*run.output), (1, ""));
+    }
+}
+
+#[test]
+fn system_service_is_announced_before_redis_is_installed() {
+    for (id, program) in [(0, "redis-server"), (1000, "redis-server"), (0, OPTIONAL)] {
+        let machine = machine_of_user(id);
+        machine.remove(program);
+        let output = machine.run(r#""$0" 2>&1"#).output;
+        let (before, _) = output.split_once("called").unwrap();
+        assert!(before.contains("NO_SYSTEM_PACKAGES"), "{output}");
+        assert_eq!(before.contains("system service"), program != OPTIONAL);
+    }
+}
+
+#[test]
+fn redis_that_is_too_old_is_named_before_and_after_the_tests() {
+    for (version, warnings) in [("5.0.14", 2), ("6.0.16", 2), ("6.2.0", 0), ("10.0.1", 0)] {
+        let machine = Machine::new();
+        machine.stub("other", &format!("echo Redis server v={version} sha=0:0"));
+        let run = machine.run(r#"REDIS_SERVER_BIN=other "$0""#);
+        let warning = format!("other is Redis {version}");
+        assert_eq!(run.errors.matches(&warning).count(), warnings);
+        assert_eq!(run.status, 0);
+    }
 }
 
 #[test]
