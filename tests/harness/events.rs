@@ -12,6 +12,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::{DefaultGuard, set_default, set_global_default};
 use tracing::{Dispatch, Level, Metadata, Subscriber};
 use tracing_subscriber::Layer;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::registry::{LookupSpan, Scope};
 
@@ -182,6 +183,20 @@ impl Recorder {
         enable_callsites();
         let recorder = Self::new();
         let guard = set_default(recorder.subscriber());
+        (recorder, guard)
+    }
+
+    /// Like [`install`](Self::install), with a filter such as `info,lock_runtime=warn`.
+    ///
+    /// # Panics
+    ///
+    /// If the filter is invalid.
+    #[must_use]
+    pub fn install_with_filter(filter: &str) -> (Self, DefaultGuard) {
+        enable_callsites();
+        let recorder = Self::new();
+        let filter: Targets = filter.parse().expect("the filter is valid");
+        let guard = set_default(recorder.subscriber().with(filter));
         (recorder, guard)
     }
 

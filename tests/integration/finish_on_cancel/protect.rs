@@ -4,8 +4,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use lock_runtime::{FinishOnCancelLayer, LockError, LockManager, Problem};
 use tests::events::Recorder;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
@@ -144,4 +146,68 @@ async fn nested_future_finishes_after_another_one_has_reached_its_time_limit() {
     shop.let_gateway_reply();
     locks.shutdown(TTL).await.unwrap();
     assert_eq!(shop.totals(), (1, 2));
+}
+
+/// Nothing polls the work in a stream that is merely kept, so it cannot finish.
+#[tokio::test(start_paused = true)]
+async fn shutdown_finishes_the_work_of_a_stream_only_if_the_stream_is_dropped_first() {
+    for (is_dropped, totals) in [(true, (3, 3)), (false, (3, 0))] {
+        let (locks, layer, shop) = open();
+        let protect = |order_id| {
+            let shop = Arc::clone(&shop);
+            layer.protect(async move { shop.checkout(order_id).await })
+        };
+        let mut orders = stream::iter(1..=9).map(protect).buffer_unordered(3);
+        leave_after_a_second(orders.next()).await;
+        shop.let_gateway_reply();
+        if is_dropped {
+            drop(orders);
+        }
+        assert_eq!(locks.shutdown(LIMIT).await.is_ok(), is_dropped);
+        assert_eq!(shop.totals(), totals);
+    }
+}
+
+/// Spawns `job` from a request that has locked. `protect` is called in the new task, or else in the
+/// request.
+async fn spawn_from_a_request(
+    layer: &FinishOnCancelLayer,
+    protects_in_task: bool,
+    job: impl Future<Output = Result<(), LockError>> + Send + 'static,
+) -> JoinHandle<Result<(), LockError>> {
+    let inner = layer.clone();
+    let request = layer.protect(async move {
+        let locks = LockManager::current().unwrap();
+        let _guard = locks.lock("cart", TTL).await?;
+        Ok::<_, LockError>(if protects_in_task {
+            tokio::spawn(async move { inner.protect(job).await })
+        } else {
+            tokio::spawn(inner.protect(job))
+        })
+    });
+    request.await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_job_is_a_separate_request_only_if_its_task_calls_protect() {
+    for protects_in_task in [true, false] {
+        let (locks, layer, shop) = open();
+        let held = locks.lock("stock", TTL).await.unwrap();
+        let spawn_job = || {
+            let shop = Arc::clone(&shop);
+            let job = async move { shop.reserve_stock().await };
+            spawn_from_a_request(&layer, protects_in_task, job)
+        };
+        let error = spawn_job().await.await.unwrap().unwrap_err();
+        assert!(error.is_busy(), "{error}");
+        assert_eq!(error.is_retryable(), protects_in_task);
+
+        let waiting = spawn_job().await;
+        sleep(SECOND).await;
+        waiting.abort();
+        sleep(SECOND).await;
+        held.release().await;
+        sleep(SECOND).await;
+        assert_eq!(shop.totals(), (0, usize::from(!protects_in_task)));
+    }
 }

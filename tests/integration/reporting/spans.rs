@@ -7,7 +7,7 @@ use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::poll::poll_once;
-use tracing::Level;
+use tracing::{Instrument as _, Level, field};
 
 use super::work;
 
@@ -139,4 +139,25 @@ async fn span_covers_the_body_but_not_the_release_event() {
         .wait_for(|event| event.message == "lock released")
         .await;
     assert!(outside.span().is_none());
+}
+
+/// Without the lock's span, the current span of a handler is that of its middleware.
+#[tokio::test(start_paused = true)]
+async fn filter_lets_a_locked_handler_record_a_field_on_the_span_of_its_middleware() {
+    #[redis_lock(key = "order:<id>", ttl = "10s", manager = locks)]
+    async fn handler(locks: &LockManager, id: u64) -> Result<(), LockError> {
+        tracing::Span::current().record("order", id);
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        Ok(())
+    }
+    for (filter, recorded) in [("info", None), ("info,lock_runtime=warn", Some("7"))] {
+        let (events, _installed) = Recorder::install_with_filter(filter);
+        let locks = LockManager::in_memory();
+        let span = tracing::info_span!("request", order = field::Empty);
+        handler(&locks, 7).instrument(span).await.unwrap();
+        let fields = events.spans().remove(0).fields;
+        assert_eq!(fields.get("order").map(String::as_str), recorded);
+        // The overrun is still logged.
+        events.wait_for(|event| event.level == Level::WARN).await;
+    }
 }
