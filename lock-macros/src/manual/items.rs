@@ -32,8 +32,8 @@ const ITEMS: &[(&str, &str)] = &[
     (
         "LockManagerBuilder",
         "address_map build_on build_on_pool build_on_pooled connect_quorum connect_timeout \
-         credentials native_release owner() prefix() replicas replicas_within response_timeout \
-         watch_lock_order",
+         credentials fence_expiry native_release owner() prefix() replicas replicas_within \
+         response_timeout watch_lock_order",
     ),
     (
         "LockRequest",
