@@ -74,6 +74,7 @@ impl Holders {
 
     /// Removes the target's hold, or retains it for `retention`. If the target has no hold, returns
     /// the reason.
+    #[inline]
     pub(super) fn release(
         &mut self,
         target: &LockTarget,
@@ -194,6 +195,7 @@ impl Table {
     }
 
     /// Saves the allocation of a released key for reuse.
+    #[inline]
     pub(super) fn keep_spare(&mut self, empty: Holders) {
         if empty.holds.capacity() <= SPARE_HOLDS {
             self.spare = empty;
@@ -213,6 +215,7 @@ impl Table {
 
     /// Acquires all of the target's keys or none. On failure, returns the index of a held key and
     /// when to retry.
+    #[inline]
     pub(super) fn take(
         &mut self,
         target: &LockTarget,
