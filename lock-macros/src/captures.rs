@@ -117,8 +117,8 @@ pub(crate) fn into_body(
     quote!(#(#captured)* #receiver #(#bound)*)
 }
 
-/// Like [`into_body`], for a boxed future. Its author decides what it captures, so only the
-/// variables of the key are added.
+/// Like [`into_body`], for a returned async block. Its author decides what it captures, so only
+/// the variables of the key are added.
 pub(crate) fn for_key(bindings: &[Binding], receiver: Option<&Ident>, uses: &Uses) -> TokenStream {
     let taken = |name: &str| uses.key.contains(name) && uses.is_unreserved(name);
     let captured = bindings.iter().rev().filter(|binding| taken(&binding.name));

@@ -9,6 +9,7 @@ pub mod drops;
 pub mod outputs;
 pub mod pitfalls;
 pub mod reexport;
+pub mod returned_blocks;
 pub mod several_keys;
 pub mod shapes;
 pub mod templates;

@@ -4,5 +4,7 @@
 pub mod drops;
 #[path = "../pitfalls/mod.rs"]
 pub mod pitfalls;
+#[path = "../returned_blocks.rs"]
+pub mod returned_blocks;
 #[path = "../shapes.rs"]
 pub mod shapes;

@@ -82,6 +82,12 @@ fn boxed(id: u64) -> Pin<Box<dyn Future<Output = Result<u64, LockError>>>> {
     Box::pin(async move { Ok(load(next).await?.cents) })
 }
 
+#[redis_lock(key = "order:<id>", ttl = "30s")]
+fn returned(id: u64) -> impl Future<Output = Result<u64, LockError>> {
+    let next = id + 1;
+    async move { Ok(load(next).await?.cents) }
+}
+
 type Pending = Pin<Box<dyn Future<Output = Result<u64, LockError>>>>;
 
 #[redis_lock(key = "order:<id>", ttl = "30s", hold_after_ok = "1m")]
