@@ -11,6 +11,7 @@ use tests::server::RedisServer;
 use super::run;
 
 const LOCKS: usize = 20;
+const SLOW_SCAN: &str = "locks that are held for less may be missing";
 
 /// Returns a server with `LOCKS` locks, and a proxy through which a scan takes 8 s.
 async fn large_and_distant_server() -> (RedisServer, Proxy) {
@@ -26,12 +27,13 @@ async fn large_and_distant_server() -> (RedisServer, Proxy) {
 }
 
 #[tokio::test]
-async fn ls_lists_every_lock_of_a_large_server_and_prints_nothing_else_to_a_pipe() {
+async fn ls_lists_every_lock_of_a_large_server_and_warns_that_short_ones_may_be_missing() {
     let (server, proxy) = large_and_distant_server().await;
     let arguments = ["--url", &proxy.url(), "--response-timeout", "30s", "ls"];
     let (status, table, errors) = run(&server, &arguments).await;
     assert_eq!(table.lines().skip(1).count(), LOCKS, "{table}");
-    assert_eq!((status, &*errors), (0, ""));
+    assert_eq!((status, errors.lines().count()), (0, 1), "{errors}");
+    assert!(errors.contains(SLOW_SCAN), "{errors}");
 }
 
 #[cfg(target_os = "linux")]
@@ -49,7 +51,7 @@ async fn ls_reports_a_long_scan_on_a_terminal() {
     assert!(ls.wait(PATIENCE * 6).await.success());
     let lines = ls.lines();
     assert!(
-        matches!(&lines[..], [line] if line.contains("still scanning")),
+        matches!(&lines[..], [first, _] if first.contains("still scanning")),
         "{lines:?}"
     );
 }
@@ -116,5 +118,8 @@ async fn ls_skips_a_quorum_server_that_stops_responding() {
     let proxies = quorum.proxies();
     proxies[1].every("SCAN", Fault::HoldRequest);
     let errors = warnings_of_ls(&quorum.servers()[0], &url_through(&proxies)).await;
-    assert_eq!(errors, "");
+    assert!(
+        errors.lines().all(|line| line.contains(SLOW_SCAN)),
+        "{errors}"
+    );
 }

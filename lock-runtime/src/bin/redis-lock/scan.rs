@@ -12,14 +12,15 @@ use crate::failure::report;
 /// Redis scans all keys whatever the pattern, which takes long on a large or distant server. A node
 /// that does not respond is skipped after its response timeout.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
+/// A scan that takes longer is reported, because it misses the locks that end meanwhile.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// Returns the matching locks, and the reason if some may be missing.
+/// Returns the matching locks, and the reasons why some may be missing.
 pub(crate) async fn scan(
     locks: &LockManager,
     pattern: &str,
     most: usize,
-) -> Result<(Vec<StoredLock>, Option<String>), LockError> {
+) -> Result<(Vec<StoredLock>, Vec<String>), LockError> {
     let began = Instant::now();
     let listing = locks.list(pattern).most(most).within(TIME_LIMIT);
     let mut listing = listing.into_future();
@@ -33,8 +34,14 @@ pub(crate) async fn scan(
     };
     let has_several_nodes = matches!(locks.topology().kind, Cluster | Quorum);
     let (listed, took) = (found.locks.len(), began.elapsed());
-    let reason = (!found.are_all).then(|| why_incomplete(listed, most, took, has_several_nodes));
-    Ok((found.locks, reason))
+    let reasons = [
+        (!found.are_all).then(|| why_incomplete(listed, most, took, has_several_nodes)),
+        (took > REPORT_AFTER).then(|| {
+            let seconds = took.as_secs();
+            format!("the scan took {seconds} s, so locks that are held for less may be missing")
+        }),
+    ];
+    Ok((found.locks, reasons.into_iter().flatten().collect()))
 }
 
 /// The library does not give the reason, and omits the locks that were released after the scan. So
