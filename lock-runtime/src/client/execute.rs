@@ -403,12 +403,15 @@ impl Client {
     ) -> Result<(), StoreError> {
         let server = &owned.server;
         let at = call.deadline.at();
-        owned.load_script(server.preloaded_script.named(ScriptForm::Text).1.into());
-        for (form, script) in [
-            (ScriptForm::Text, &*NO_OP),
-            (ScriptForm::Hash, server.preloaded_script),
-        ] {
-            let reply = pin!(connection.send_unlogged(script_access::probe(script, form), at));
+        // Envoy forwards only scripts that have a key, and only the empty script may get one.
+        let (loaded, key) = if owned.is_behind_proxy() {
+            (&*NO_OP, call.command.key())
+        } else {
+            (server.preloaded_script, None)
+        };
+        owned.load_script(loaded.named(ScriptForm::Text).1.into());
+        for (form, script) in [(ScriptForm::Text, &*NO_OP), (ScriptForm::Hash, loaded)] {
+            let reply = pin!(connection.send_unlogged(script_access::probe(script, form, key), at));
             match connection
                 .wait(reply, Instant::now(), self.timeout_of(call), at)
                 .await

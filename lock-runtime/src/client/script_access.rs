@@ -98,11 +98,11 @@ impl ScriptAccess {
 /// The order of the probes. `EVAL` caches the script for `EVALSHA`.
 pub(crate) const PROBES: [ScriptForm; 2] = [ScriptForm::Text, ScriptForm::Hash];
 
-/// Builds a call of a script without keys.
-pub(crate) fn probe(script: &Script, form: ScriptForm) -> Cmd {
+/// Builds a call of a script without arguments.
+pub(crate) fn probe(script: &Script, form: ScriptForm, key: Option<&str>) -> Cmd {
     let (verb, script) = script.named(form);
     let mut command = redis::cmd(verb);
-    command.arg(script).arg(0);
+    command.arg(script).arg(u8::from(key.is_some())).arg(key);
     command
 }
 

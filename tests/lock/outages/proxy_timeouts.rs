@@ -228,6 +228,30 @@ async fn retries_after_prompt_errors_are_not_paced() {
     assert_all_retry_together(&proxy).await;
 }
 
+/// Guarantee 9: after the fault, no reply is as fast as those before it.
+#[tokio::test]
+async fn pacing_ends_although_the_server_is_now_farther_away() {
+    let server = [RedisServer::start().await];
+    let proxy = Proxy::start(server[0].port());
+    let locks = connect(&format!("{}?protocol=2", proxy.url())).await;
+    let _waiters = spawn_waiters(&server, &locks, |_, request| request).await;
+    let failures = time_out_requests(&proxy);
+    let all_fail = async || failures.lock().unwrap().first_errors.len() == WAITERS;
+    eventually("every waiter gets an error", PATIENCE, all_fail).await;
+    wait_for_retries(&failures, 1).await;
+
+    let round_trip = RESPONSE_TIMEOUT / 7;
+    proxy.clear_faults();
+    proxy.replies(Flow::Delay(round_trip));
+    proxy.take_commands();
+    eventually("four retries are in flight", PATIENCE * 6, async || {
+        let mut sent = proxy.commands();
+        sent.retain(|command| requested_key(command).is_some());
+        sent.windows(4).any(|it| it[3].at - it[0].at < round_trip)
+    })
+    .await;
+}
+
 /// Guarantee 9: the handshake with twemproxy measures no round trip.
 #[tokio::test]
 async fn distance_does_not_make_errors_late_through_twemproxy() {

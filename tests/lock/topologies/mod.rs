@@ -6,6 +6,7 @@ mod cluster_faults;
 mod failover;
 mod foreign_cluster;
 mod idle_connections;
+mod known_proxies;
 mod kvrocks;
 mod managed;
 pub(crate) mod proxies;

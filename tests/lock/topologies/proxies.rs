@@ -70,7 +70,7 @@ impl Twemproxy {
     }
 }
 
-async fn lock_and_release(locks: &LockManager) {
+pub(super) async fn lock_and_release(locks: &LockManager) {
     let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }

@@ -190,14 +190,15 @@ impl Router {
             for lane in [Lane::Replicated, Lane::Plain] {
                 self.connection(&Route::to(Slot(0), lane), deadline).await?;
             }
-            // A restricted proxy would disconnect on `INFO` or `SCAN`.
-            Ok(
-                if self.options().is_some_and(ConnectConfig::is_restricted) {
-                    Vec::new()
-                } else {
-                    vec![self.clone()]
-                },
-            )
+            Ok(match (self, self.options()) {
+                // A restricted proxy would disconnect on `INFO` or `SCAN`.
+                (_, Some(options)) if options.is_restricted() => Vec::new(),
+                // Such a command may wait for a hung server, and would block the locks behind it.
+                (Self::Single(node), Some(options)) if options.proxy().is_some() => {
+                    vec![node.with_separate_connections().into()]
+                }
+                _ => vec![self.clone()],
+            })
         })
     }
 

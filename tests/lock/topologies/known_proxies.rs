@@ -1,0 +1,193 @@
+//! The handshake behind Envoy, Predixy and Codis. Each double gives the replies of the real program
+//! to commands without keys, and forwards the others to one server.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::ReleaseOutcome;
+use tests::events::{Event, Recorder};
+use tests::managers::patient;
+use tests::proxy::{Command, Fault, Proxy};
+use tests::server::RedisServer;
+
+use super::proxies::lock_and_release;
+use crate::safety::conformance::{Managers, assert_conformance};
+
+const TTL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Double {
+    /// Envoy 1.37 to 1.39, which forwards a `HELLO` without a version.
+    Envoy,
+    /// Envoy 1.40 with `protocol_version: RESP3`.
+    EnvoyResp3,
+    Predixy,
+    Codis,
+}
+
+const ALL: [Double; 4] = [
+    Double::Envoy,
+    Double::EnvoyResp3,
+    Double::Predixy,
+    Double::Codis,
+];
+
+impl Double {
+    fn start(self, server: &RedisServer) -> Proxy {
+        let envoy_hello = "%3\r\n+server\r\n+envoy-redis-proxy\r\n+proto\r\n:3\r\n+role\r\n+master";
+        let (hello, client) = match self {
+            Self::Envoy => (
+                "-NOPROTO unsupported protocol version",
+                "-ERR unknown command 'CLIENT', with args beginning with: SETINFO",
+            ),
+            Self::EnvoyResp3 => (envoy_hello, "-ERR CLIENT subcommand is not supported"),
+            Self::Predixy => (
+                "-ERR unknown command 'hello'",
+                "-ERR unknown command 'client'",
+            ),
+            Self::Codis => (
+                "-ERR unknown command 'HELLO'",
+                "-ERR handle request, command 'CLIENT' is not allowed",
+            ),
+        };
+        let reply = |text| Fault::Reply(format!("{text}\r\n").into_bytes());
+        let proxy = Proxy::start(server.port());
+        proxy.every_where(|command| command.words() == ["HELLO", "3"], reply(hello));
+        proxy.every("CLIENT", reply(client));
+        proxy.every("SUBSCRIBE", reply("-ERR unknown command 'SUBSCRIBE'"));
+        if self.is_envoy() {
+            let arity = "-wrong number of arguments for 'EVAL' command";
+            proxy.every_where(Command::is_script_probe, reply(arity));
+        }
+        proxy
+    }
+
+    fn is_envoy(self) -> bool {
+        matches!(self, Self::Envoy | Self::EnvoyResp3)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_lock_works_behind_envoy_before_a_cluster() {
+    let server = RedisServer::start().await;
+    let envoy = Double::Envoy.start(&server);
+    let node = b"*4\r\n+mode\r\n+cluster\r\n+role\r\n+master\r\n";
+    envoy.every("HELLO", Fault::Reply(node.into()));
+    let resp2 = format!("{}?protocol=2", envoy.url());
+    assert_conformance(&Managers {
+        one: patient().connect(&envoy.url()).await.unwrap(),
+        other: patient().connect(&resp2).await.unwrap(),
+        _servers: Box::new(()),
+    })
+    .await;
+}
+
+/// Guarantee 9: any command without a key may go to the server that hangs.
+#[tokio::test]
+async fn hung_server_does_not_block_locks_on_the_others() {
+    let check = async |double: Double| {
+        let server = RedisServer::start().await;
+        let proxy = double.start(&server);
+        // Predixy answers `INFO` itself.
+        let hangs = move |command: &Command| {
+            !(command.is_about_a_lock() || command.is("INFO") && double == Double::Predixy)
+        };
+        proxy.every_where(hangs, Fault::HoldRequest);
+        let locks = patient().connect(&proxy.url()).await;
+        let locks = locks.unwrap_or_else(|error| panic!("{double:?}: {error}"));
+        lock_and_release(&locks).await;
+        // A proxy replies in order, so `INFO` would hold back the replies to locks.
+        let commands = proxy.commands();
+        let connection_of = |name| commands.iter().find(|it| it.is(name)).unwrap().connection;
+        assert_ne!(connection_of("INFO"), connection_of("SET"), "{double:?}");
+    };
+    join_all(ALL.map(check)).await;
+}
+
+fn is_danger(event: &Event) -> bool {
+    event.field("outcome") == "danger"
+}
+
+#[tokio::test]
+async fn only_envoy_with_a_database_number_causes_a_warning() {
+    let server = RedisServer::start().await;
+    for (double, database) in ALL.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
+        let proxy = double.start(&server);
+        // The warning must not depend on it.
+        proxy.every("INFO", Fault::error("ERR unknown command 'INFO'"));
+        let (recorder, _guard) = Recorder::install();
+        let url = format!("{}/{database}", proxy.url());
+        lock_and_release(&patient().connect(&url).await.unwrap()).await;
+
+        let mut commands = proxy.commands().into_iter();
+        let has_selected = commands.any(|command| command.words() == ["SELECT", "1"]);
+        assert_eq!(has_selected, database == 1, "{double:?}");
+        let warnings: Vec<_> = recorder.events().into_iter().filter(is_danger).collect();
+        let expected = usize::from(double.is_envoy() && database == 1);
+        assert_eq!(warnings.len(), expected, "{double:?}: {warnings:?}");
+        for warning in warnings {
+            assert_eq!(warning.field("danger"), "envoy_database");
+            for advice in ["use database 0", "prefix", "stop all processes"] {
+                assert!(warning.message.contains(advice), "{}", warning.message);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn unsafe_settings_are_reported_behind_each_proxy() {
+    let options = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
+    let server = RedisServer::start_with(&options).await;
+    for double in ALL {
+        let (recorder, _guard) = Recorder::install();
+        let proxy = double.start(&server);
+        patient().connect(&proxy.url()).await.unwrap();
+        assert_eq!(recorder.wait_for(is_danger).await.field("danger"), "evicts");
+    }
+}
+
+#[tokio::test]
+async fn missing_password_for_envoy_fails_the_connect() {
+    let server = RedisServer::start().await;
+    let envoy = Proxy::start(server.port());
+    envoy.every("*", Fault::error("NOAUTH Authentication required."));
+    let error = patient().connect(&envoy.url()).await.unwrap_err();
+    assert!(error.to_string().contains("NOAUTH"), "{error}");
+}
+
+/// The handshake has not tried a script, so the first release is the first to find out.
+#[tokio::test]
+async fn calls_fail_after_the_first_release_until_the_server_allows_scripts() {
+    for double in ALL {
+        let server = RedisServer::start().await;
+        let acl = async |rule| {
+            server
+                .call::<()>(&["ACL", "SETUSER", "default", rule])
+                .await;
+        };
+        acl("-@scripting").await;
+        let proxy = double.start(&server);
+        let locks = patient().connect(&proxy.url()).await.unwrap();
+        let first = locks.lock("first", TTL).acquire().await.unwrap();
+        assert_eq!(first.release().await, ReleaseOutcome::Unknown, "{double:?}");
+
+        let error = locks.lock("second", TTL).acquire().await.unwrap_err();
+        let advice = "allow the commands EVAL and EVALSHA";
+        assert!(error.to_string().contains(advice), "{double:?}: {error}");
+        assert_eq!(server.keys("lock:*").await, ["lock:first"]);
+        acl("+@scripting").await;
+        lock_and_release(&locks).await;
+    }
+}
+
+#[tokio::test]
+async fn only_resp2_sends_a_script_to_recognize_a_proxy() {
+    let server = RedisServer::start().await;
+    for (query, expected) in [("", 2), ("?protocol=2", 3)] {
+        let direct = Proxy::start(server.port());
+        patient().connect(&(direct.url() + query)).await.unwrap();
+        let probes = direct.commands().into_iter();
+        let probes = probes.filter(|command| command.connection == 1 && command.is_script_probe());
+        assert_eq!(probes.count(), expected, "{query}");
+    }
+}
