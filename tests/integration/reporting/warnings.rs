@@ -60,9 +60,12 @@ async fn usage_errors_are_logged_once_a_minute() {
     ] {
         assert_eq!(logged(outcome), ["0"], "{outcome}");
     }
-    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::advance(Duration::from_secs(59)).await;
     assert!(named(&locks, "").await.is_err());
-    assert_eq!(logged("invalid_key"), ["0", "2"]);
+    assert_eq!(logged("invalid_key"), ["0"]);
+    tokio::time::advance(Duration::from_secs(1)).await;
+    assert!(named(&locks, "").await.is_err());
+    assert_eq!(logged("invalid_key"), ["0", "3"]);
 }
 
 /// If the application stores other data at a lock's key, every call fails with `Busy`, so operators
