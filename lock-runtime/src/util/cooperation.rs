@@ -75,8 +75,10 @@ pub(crate) async fn on_success() {
     yield_once().await;
 }
 
-/// Like [`on_success`], but skips only the poll without a budget, in which tokio's I/O cannot proceed
-/// either. So work that is selected against the signal gains nothing from the delay.
+/// Yields once if the task has used up its budget. `Lease::lost` awaits this before it returns.
+///
+/// Work in the same `select!` must not continue after the loss, so this yields less than
+/// [`on_success`]. The one poll that it skips has no budget, so tokio's I/O cannot proceed in it.
 pub(crate) async fn on_signal() {
     if has_budget_remaining() {
         consume_budget().await;

@@ -67,6 +67,8 @@ impl Tls {
     /// Sets the client certificate, followed by any intermediate certificates, and its private key,
     /// both in PEM format. Unless the manager uses rustls, the key must be PKCS#8
     /// (`BEGIN PRIVATE KEY`).
+    ///
+    /// The manager keeps this certificate, so restart the process after renewing it.
     #[must_use]
     pub fn client_pem(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.client = Some((certificate.into(), key.into()));

@@ -102,7 +102,8 @@ impl Query {
             "ssl" | "tls" if !is_tls_scheme && !option.contains('=') => {
                 Err(invalid(name, "true or false"))
             }
-            // A template leaves an empty value for a variable that is not set.
+            // A configuration template such as `db=${REDIS_DB}` gives an empty value if its
+            // variable is not set. The option then counts as absent.
             "db" | "database" | "defaultdatabase" | "ssl" | "tls" | "user" | "username"
             | "pass" | "password" | "sentineluser" | "sentinelusername" | "sentinelpassword"
                 if value.is_empty() =>
