@@ -353,7 +353,9 @@ async fn ssl_option_selects_tls_and_mismatches_are_explained() {
         .flat_map(|form| wrong.map(|wrong| (form, wrong)));
     join_all(cases.map(|(form, (scheme, port, expected))| async move {
         let url = format!("{scheme}{}", form.replace("PORT", &port.to_string()));
-        let builder = patient().connect_timeout(Duration::from_secs(4));
+        // A port without TLS never replies to a TLS handshake, so only that case must time out.
+        let seconds = if scheme == "rediss" { 4 } else { 60 };
+        let builder = patient().connect_timeout(Duration::from_secs(seconds));
         assert_explains(&url, &builder.connect(&url).await.unwrap_err(), expected);
     }))
     .await;
