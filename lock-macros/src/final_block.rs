@@ -124,7 +124,6 @@ fn split_last_expression(tokens: &mut Vec<TokenTree>) -> Option<(Vec<TokenTree>,
 /// functions.
 fn find_return(tokens: &[TokenTree]) -> Option<Span> {
     let mut part = Region::Statements;
-    let mut before = None;
     for (index, token) in tokens.iter().enumerate() {
         match token {
             _ if part == Region::Closure && !matches!(token, TokenTree::Punct(_)) => {}
@@ -137,7 +136,7 @@ fn find_return(tokens: &[TokenTree]) -> Option<Span> {
                     part = Region::Item;
                 }
             }
-            TokenTree::Punct(punct) => part = part.after(punct, before),
+            TokenTree::Punct(punct) => part = part.after(punct, &tokens[..index]),
             TokenTree::Group(group)
                 if group.delimiter() == Delimiter::Brace && part == Region::Item =>
             {
@@ -151,7 +150,6 @@ fn find_return(tokens: &[TokenTree]) -> Option<Span> {
             }
             TokenTree::Literal(_) => {}
         }
-        before = Some(token);
     }
     None
 }
@@ -171,9 +169,8 @@ enum Region {
 
 impl Region {
     /// Returns the region that follows `punct`.
-    fn after(self, punct: &Punct, before: Option<&TokenTree>) -> Self {
-        let follows =
-            |mark| matches!(before, Some(TokenTree::Punct(before)) if before.as_char() == mark);
+    fn after(self, punct: &Punct, before: &[TokenTree]) -> Self {
+        let follows = |mark| ends_in(before, mark);
         match (self, punct.as_char()) {
             (Self::Parameters, '|') => Self::Closure,
             (Self::Statements | Self::Item, '|') if begins_closure(before) => Self::Parameters,
@@ -187,15 +184,23 @@ impl Region {
     }
 }
 
-/// Returns `true` if a `|` after this token starts a closure, because the token is neither an
+/// Returns `true` if a `|` after these tokens starts a closure, because they end in neither an
 /// operand nor another `|`.
-fn begins_closure(before: Option<&TokenTree>) -> bool {
+fn begins_closure(before: &[TokenTree]) -> bool {
     match before {
-        None => true,
-        Some(TokenTree::Ident(word)) => ["move", "async", "mut"].iter().any(|other| word == other),
-        Some(TokenTree::Punct(punct)) => !matches!(punct.as_char(), '|' | '?'),
-        Some(TokenTree::Group(_) | TokenTree::Literal(_)) => false,
+        [] => true,
+        [.., TokenTree::Ident(word)] => ["move", "async", "mut"].iter().any(|other| word == other),
+        [earlier @ .., TokenTree::Punct(punct)] => match punct.as_char() {
+            // `=>` starts an expression, but `None::<u8>` is an operand, and so are `a?` and `1..`.
+            '>' => ends_in(earlier, '='),
+            other => !matches!(other, '|' | '?' | '.'),
+        },
+        [.., TokenTree::Group(_) | TokenTree::Literal(_)] => false,
     }
+}
+
+fn ends_in(tokens: &[TokenTree], mark: char) -> bool {
+    matches!(tokens, [.., TokenTree::Punct(last)] if last.as_char() == mark)
 }
 
 /// Returns `true` if `tokens` end in `Box::pin`, with any path prefix.

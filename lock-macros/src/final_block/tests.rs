@@ -17,6 +17,9 @@ fn a_return_before_the_final_block_is_found() {
         ),
         ("let f: fn(u8) -> u8 = if a { return b } else { c };", true),
         ("match a { | A | B => return c }", true),
+        ("if a == None::<u8> || b { return c; }", true),
+        ("if let 100.. | 0 | 1 = a { return b; }", true),
+        ("let f = match a { A => |x| return x };", false),
         ("let f = |x| if x > 1 { x } else { return 0 };", false),
         (
             "let f = |a: &str| { if a { return None; } b }; c(f);",
