@@ -312,7 +312,10 @@ async fn assert_no_bystanders(workload: impl AsyncFn(&[Caller], Round)) {
     let server = RedisServer::start().await;
     let mut managers = Vec::new();
     for _ in 0..MANAGERS {
-        managers.push(patient().connect(&server.url()).await.unwrap());
+        // On a starved machine, replies wait in the sockets while this one thread works off all
+        // managers' calls. A client that stalls by itself still fails the check for idle keys.
+        let builder = patient().connect_timeout(TTL).response_timeout(TTL);
+        managers.push(builder.connect(&server.url()).await.unwrap());
     }
     let connection = patient_connection(&server.client()).await;
     let ping = || {
