@@ -77,7 +77,7 @@ pub(crate) async fn on_success() {
 
 /// Yields once if the task has used up its budget. `Lease::lost` awaits this before it returns.
 ///
-/// Work in the same `select!` must not continue after the loss, so this yields less than
+/// Work in the same `select!` should gain nothing from the delay, so this yields less than
 /// [`on_success`]. The one poll that it skips has no budget, so tokio's I/O cannot proceed in it.
 pub(crate) async fn on_signal() {
     if has_budget_remaining() {

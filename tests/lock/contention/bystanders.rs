@@ -313,7 +313,8 @@ async fn assert_no_bystanders(workload: impl AsyncFn(&[Caller], Round)) {
     let mut managers = Vec::new();
     for _ in 0..MANAGERS {
         // On a starved machine, replies wait in the sockets while this one thread works off all
-        // managers' calls. A client that stalls by itself still fails the check for idle keys.
+        // managers' calls. A request that stalls while the thread is free still fails the check
+        // for idle keys.
         let builder = patient().connect_timeout(TTL).response_timeout(TTL);
         managers.push(builder.connect(&server.url()).await.unwrap());
     }
