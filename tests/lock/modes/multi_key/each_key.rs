@@ -25,16 +25,14 @@ async fn waiter_wakes_when_the_blocking_key_is_released() {
             let held = lock_exclusive(&other_process, key).await.unwrap();
             let busy = expect_busy(mode(locks.lock_all(KEYS, TTL)).await);
             assert_eq!(busy.key(), Some(&*name));
-            let monitor = Monitor::attach(&server);
             without_long_timers(async {
                 let waiter = tokio::spawn(mode(locks.lock_all(KEYS, TTL)).wait(TTL).acquire());
-                // The first attempt after this command watches the keys.
-                let mut is_tracking = false;
-                let is_watching = |command: &Executed| {
-                    is_tracking |= command.is("CLIENT") && command.args[1] == "TRACKING";
-                    is_tracking && command.is("PTTL") && command.args[1] == name
-                };
-                monitor.wait_for(is_watching).await;
+                // `MONITOR` would not show `CLIENT TRACKING` on Redis 6.2.
+                eventually("the waiter watches its keys", PATIENCE, async || {
+                    let stats: String = server.call(&["INFO", "stats"]).await;
+                    !stats.contains("tracking_total_keys:0")
+                })
+                .await;
                 held.release().await;
                 let guard = waiter.await.unwrap().unwrap();
                 assert_eq!(guard.release().await, ReleaseOutcome::Released);
