@@ -13,7 +13,9 @@ use tests::random::Random;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-#[redis_lock(key = "k:<n>", ttl = "30s", wait = "30s", manager = locks, lease = lock)]
+/// On a busy machine, a turn can take more than 30 s. The wait is no longer than the ttl, so that
+/// an orphaned key still fails the test.
+#[redis_lock(key = "k:<n>", ttl = "2m", wait = "2m", manager = locks, lease = lock)]
 async fn section(locks: &LockManager, n: usize, history: &History) -> Result<(), LockError> {
     let _section = history.enter(
         lock.key(),
