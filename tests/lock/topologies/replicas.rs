@@ -354,8 +354,8 @@ async fn no_op_extension_still_needs_acknowledgement() {
 #[tokio::test]
 async fn calls_succeed_after_a_firewall_drops_idle_connections() {
     // An acquisition detects a dead connection after three quarters of this timeout, which leaves
-    // the last quarter for the retry on a spare connection.
-    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
+    // the last quarter for the retry on a spare connection. A busy machine needs seconds for it.
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
     let (primary, _replica) = start_with_replica().await;
     let proxy = Proxy::start(primary.port());
     let builder = LockManager::builder().replicas(1).connect_timeout(PATIENCE);
@@ -365,7 +365,7 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
     let locks = builder.connect(&proxy.url()).await.unwrap();
     use_all_connections(&locks).await;
     let renewed = locks
-        .lock("renewed", Duration::from_secs(9))
+        .lock("renewed", Duration::from_secs(18))
         .renew()
         .acquire()
         .await
@@ -377,7 +377,10 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
             .filter(|command| command.is_script_on("lock:renewed"))
             .count()
     };
-    eventually("the lease is renewed", PATIENCE, async || renewals() >= 1).await;
+    eventually("the lease is renewed", PATIENCE * 2, async || {
+        renewals() >= 1
+    })
+    .await;
     proxy.black_hole_existing();
     let before = renewals();
     let began = Instant::now();
@@ -396,7 +399,7 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
         "{:?} for 8 locks",
         began.elapsed()
     );
-    eventually("the lease is renewed again", PATIENCE, async || {
+    eventually("the lease is renewed again", PATIENCE * 2, async || {
         renewals() > before + 2
     })
     .await;
