@@ -332,9 +332,9 @@ async fn ten_thousand_dropped_guards_leave_no_key_or_renewal() {
 /// One task renews all leases, in pipelines on one connection, and none expires (guarantee 1).
 #[tokio::test]
 async fn ten_thousand_live_leases_are_all_renewed() {
-    // Renewing all 10,000 leases once must take less than half the ttl. In a debug build, that takes
-    // a second of CPU time, and a busy machine may give the thread only a twentieth of a core.
-    const TTL_MS: u64 = 60_000;
+    // The ttl sets the required throughput: renewing all 10,000 leases once must take less than
+    // half the ttl, in a debug build, through the proxy and on a busy machine.
+    const TTL_MS: u64 = 30_000;
     let _busy = one_at_a_time().await;
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     let mut guards = Vec::new();
@@ -354,7 +354,7 @@ async fn ten_thousand_live_leases_are_all_renewed() {
     )
     .await;
     drop(guards);
-    locks.shutdown(PATIENCE * 6).await.unwrap();
+    locks.shutdown(PATIENCE * 3).await.unwrap();
     assert_eq!(server.keys("*").await, Vec::<String>::new());
 }
 
