@@ -313,7 +313,7 @@ impl OptionParser<'_, '_> {
                 }
                 _ if has_placeholder(value.to_token_stream()) => self.error(
                     "placeholders are not filled in inside an expression: make the whole key one string literal, as in \
-                     `key = \"order:<id>\"`, or write `key = format!(\"order:{id}\")`",
+                     `key = \"order:<id>\"`, or write `key = format!(\"order:{}\", lock_runtime::key_part(&id))`",
                 ),
                 _ => Ok(KeySource::Expr(Box::new(value))),
             }

@@ -28,7 +28,7 @@ impl Keys {
     }
 }
 
-mod uniqueness {
+pub(crate) mod uniqueness {
     use super::*;
     use proptest::prelude::*;
     use proptest::sample::select;
@@ -126,7 +126,7 @@ mod uniqueness {
     }
 
     /// Generates arbitrary strings, and strings of separators, escapes and unusual whitespace.
-    fn text() -> impl Strategy<Value = String> {
+    pub(crate) fn text() -> impl Strategy<Value = String> {
         let tricky = select(
             &[
                 ":", "/", "{", "}", "%", "%3A", "%25", "3A", "25", "<", ">", "<<", "a", "A", "\"",

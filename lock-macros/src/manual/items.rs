@@ -47,6 +47,7 @@ const ITEMS: &[(&str, &str)] = &[
     ("StoreErrorKind", ""),
     ("Succeeded", ""),
     ("Unfinished", ""),
+    ("key_part", ""),
     ("set_global_manager", ""),
     ("skip", ""),
 ];
