@@ -16,7 +16,7 @@ use crate::safety::conformance::{Managers, assert_conformance};
 const TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Double {
+pub(super) enum Double {
     /// Envoy 1.37 to 1.39, which forwards a `HELLO` without a version.
     Envoy,
     /// Envoy 1.40 with `protocol_version: RESP3`.
@@ -33,7 +33,7 @@ const ALL: [Double; 4] = [
 ];
 
 impl Double {
-    fn start(self, server: &RedisServer) -> Proxy {
+    pub(super) fn start(self, server: &RedisServer) -> Proxy {
         let envoy_hello = "%3\r\n+server\r\n+envoy-redis-proxy\r\n+proto\r\n:3\r\n+role\r\n+master";
         let (hello, client) = match self {
             Self::Envoy => (

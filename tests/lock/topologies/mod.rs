@@ -5,6 +5,7 @@ mod cluster;
 mod cluster_faults;
 mod failover;
 mod foreign_cluster;
+mod hash_tags;
 mod idle_connections;
 mod known_proxies;
 mod kvrocks;
