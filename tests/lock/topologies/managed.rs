@@ -203,6 +203,22 @@ async fn connecting_warns_about_keydb_active_replication() {
     );
 }
 
+/// KeyDB exempts scripts from `min-replicas-to-write`, although it reports a later version than
+/// Redis 6.2.7 (guarantee 11).
+#[tokio::test]
+async fn min_replicas_to_write_does_not_silence_the_warning_on_keydb() {
+    let server = RedisServer::start().await;
+    let guarded = "redis_version:6.3.4\r\nconnected_slaves:2\r\nmin_slaves_good_slaves:2\r\n";
+    for (keydb, expected) in [("", 0), ("# KeyDB\r\nmvcc_depth:0\r\n", 2)] {
+        let proxy = Proxy::start(server.port());
+        let info = format!("{guarded}{keydb}");
+        let reply = format!("${}\r\n{info}\r\n", info.len());
+        proxy.every("INFO", Fault::Reply(reply.into_bytes()));
+        let (warnings, _kept) = connect_with_warnings(&proxy.url()).await;
+        assert_eq!(warnings, vec!["danger unacknowledged"; expected]);
+    }
+}
+
 /// Azure Managed Redis and Redis Software have only one database (guarantee 4).
 #[tokio::test]
 async fn connect_error_reports_that_the_server_rejects_the_select_command() {
