@@ -160,7 +160,8 @@ fn not_async(attrs: &[Attribute], block: &Group) -> &'static str {
     } else {
         "`redis_lock` awaits the lock, so it must wrap the function's whole future: write `async fn`, or end the \
          function in `async move { .. }`, `async move { .. }.boxed()`, `async move { .. }.boxed_local()` or \
-         `Box::pin(async move { .. })`"
+         `Box::pin(async move { .. })`. If you already have, an attribute above has rewritten the function: put \
+         `#[redis_lock]` first"
     }
 }
 

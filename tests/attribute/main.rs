@@ -6,6 +6,7 @@
 pub mod advice;
 pub mod diagnostics;
 pub mod drops;
+pub mod instrumented;
 pub mod key_part;
 pub mod outputs;
 pub mod pitfalls;

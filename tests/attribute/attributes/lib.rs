@@ -54,3 +54,20 @@ pub fn numbers_marked_calls(_: TokenStream, item: TokenStream) -> TokenStream {
     Numbers(0).visit_item_fn_mut(&mut function);
     quote!(#function).into()
 }
+
+/// Nests a function's async block in another one, as `async_backtrace::framed` does.
+#[proc_macro_attribute]
+pub fn nests_async_block(_: TokenStream, item: TokenStream) -> TokenStream {
+    struct Nest;
+
+    impl VisitMut for Nest {
+        fn visit_expr_async_mut(&mut self, future: &mut syn::ExprAsync) {
+            let block = &future.block;
+            future.block = parse_quote!({ async move { #block }.await });
+        }
+    }
+
+    let mut function = parse_macro_input!(item as ItemFn);
+    Nest.visit_item_fn_mut(&mut function);
+    quote!(#function).into()
+}
