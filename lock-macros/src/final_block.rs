@@ -57,7 +57,7 @@ impl FinalBlock {
             }
             _ => split_last_expression(&mut before)?,
         };
-        introducer.pop_if(|last| matches!(last, TokenTree::Punct(comma) if comma.as_char() == ','));
+        introducer.pop_if(|last| is_comma(last));
         let block = braces(introducer.pop()?)?;
         let refuse = |span, message| {
             let message = format!("{message} `{}`", ending.example());
@@ -92,6 +92,38 @@ impl FinalBlock {
             output,
         }))
     }
+}
+
+/// Finds a `#[cfg]` on the final `Box::pin`, in which `before` ends. Any other ending with an
+/// attribute is an error.
+pub(crate) fn final_cfg(before: &[TokenTree]) -> Option<Span> {
+    let is_in_path = |token: &TokenTree| match token {
+        TokenTree::Punct(punct) => punct.as_char() == ':',
+        other => matches!(other, TokenTree::Ident(_)),
+    };
+    let path = before.iter().rposition(|token| !is_in_path(token))? + 1;
+    let mut attributes = before[..path].rchunks(2).map_while(|pair| match pair {
+        [TokenTree::Punct(hash), TokenTree::Group(group)] if hash.as_char() == '#' => Some(group),
+        _ => None,
+    });
+    attributes.find(|group| has_cfg(group)).map(Group::span)
+}
+
+/// Returns `true` if an attribute is a `cfg`, or a `cfg_attr` that can expand to one.
+fn has_cfg(attribute: &Group) -> bool {
+    let tokens: Vec<TokenTree> = attribute.stream().into_iter().collect();
+    tokens.split(is_comma).any(|meta| match meta {
+        [TokenTree::Ident(name), TokenTree::Group(arguments)] => {
+            name == "cfg" || name == "cfg_attr" && has_cfg(arguments)
+        }
+        // The invisible group around a `$attribute:meta`.
+        [TokenTree::Group(group)] => has_cfg(group),
+        _ => false,
+    })
+}
+
+fn is_comma(token: &TokenTree) -> bool {
+    matches!(token, TokenTree::Punct(punct) if punct.as_char() == ',')
 }
 
 fn words(tokens: &[TokenTree]) -> Vec<String> {

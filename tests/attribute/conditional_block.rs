@@ -1,0 +1,120 @@
+//! A `#[cfg]` that can remove a function's final async block removes its lock too, so the compiler
+//! warns about it in every configuration (guarantee 1).
+
+use std::fs;
+
+use serde_json::Value;
+
+use super::diagnostics::Compiler;
+
+const SOURCE: &str = r#"
+use std::{future::{Future, ready}, pin::Pin};
+use lock_runtime::{LockError, redis_lock};
+
+type Call = Pin<Box<dyn Future<Output = Result<u8, LockError>>>>;
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn plain() -> Call {
+    #[cfg(a)]
+    { Box::pin(ready(Ok(0))) }
+    #[cfg(not(a))] // warns
+    Box::pin(async move { Ok(1) })
+}
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn among_other_attributes() -> Call {
+    #![allow(unused_mut)]
+    //! An inner comment.
+    let mut id = 1;
+    #[cfg(a)]
+    { Box::pin(ready(Ok(id))) }
+    #[allow(unused)]
+    #[cfg(not(a))] // warns
+    #[allow(unused)]
+    ::std::boxed::Box::pin(async move { Ok(id) })
+}
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn in_cfg_attr() -> Call {
+    #[cfg(a)]
+    { Box::pin(ready(Ok(0))) }
+    #[cfg_attr(a, allow(unused), cfg_attr(all(), cfg(any())))] // warns
+    Box::pin(async move { Ok(1) })
+}
+
+macro_rules! generate {
+    ($attribute:meta) => {
+        #[redis_lock(key = "order", ttl = "30s")]
+        pub fn generated() -> Call {
+            #[cfg(a)]
+            { Box::pin(ready(Ok(0))) }
+            #[$attribute] // warns
+            Box::pin(async move { Ok(1) })
+        }
+    };
+}
+generate!(cfg(not(a)));
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn on_a_statement() -> Call {
+    #[cfg(a)]
+    let _id = 1;
+    Box::pin(async move { Ok(1) })
+}
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn on_an_earlier_block() -> Call {
+    #[cfg(a)]
+    { println!(); }
+    #[cfg_attr(a, allow(unused))]
+    Box::pin(async move { Ok(1) })
+}
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn on_the_function() -> Call {
+    #![cfg(a)]
+    Box::pin(async move { Ok(1) })
+}
+
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn as_advised() -> Call {
+    Box::pin(async move {
+        #[cfg(a)]
+        { ready(Ok(0)).await }
+        #[cfg(not(a))]
+        { Ok(1) }
+    })
+}
+"#;
+
+#[test]
+fn only_a_cfg_on_the_final_block_causes_a_warning() {
+    let marked = (1..).zip(SOURCE.lines());
+    let marked = marked.filter_map(|(number, line)| line.ends_with("// warns").then_some(number));
+    let expected: Vec<u64> = marked.collect();
+    let compiler = Compiler::find();
+    let file = compiler.out.path().join("service.rs");
+    fs::write(&file, SOURCE).unwrap();
+    for edition in ["2021", "2024"] {
+        for cfg in ["a", "b"] {
+            let mut command = compiler.command();
+            compiler.add_runtime("lock_runtime", &mut command);
+            command.args(["--edition", edition, "--cfg", cfg, "--out-dir"]);
+            let output = command
+                .arg(compiler.out.path())
+                .arg(&file)
+                .output()
+                .unwrap();
+            let stderr = String::from_utf8(output.stderr).unwrap();
+            assert!(output.status.success(), "{stderr}");
+            let mut lines: Vec<u64> = stderr
+                .lines()
+                .filter(|report| report.contains("runs without the lock"))
+                .map(|report| serde_json::from_str::<Value>(report).unwrap())
+                .map(|report| report["spans"][0]["line_start"].as_u64().unwrap())
+                .collect();
+            lines.sort_unstable();
+            assert_eq!(lines, expected, "{edition}, {cfg}: {stderr}");
+        }
+    }
+}
