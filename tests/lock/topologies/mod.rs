@@ -3,6 +3,7 @@
 
 mod cluster;
 mod cluster_faults;
+mod distant_proxy;
 mod failover;
 mod foreign_cluster;
 mod hash_tags;

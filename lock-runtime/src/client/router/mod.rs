@@ -194,12 +194,18 @@ impl Router {
                 // A restricted proxy would disconnect on `INFO` or `SCAN`.
                 (_, Some(options)) if options.is_restricted() => Vec::new(),
                 // Such a command may wait for a hung server, and would block the locks behind it.
-                (Self::Single(node), Some(options)) if options.proxy().is_some() => {
+                (Self::Single(node), _) if self.has_known_proxy() => {
                     vec![node.with_separate_connections().into()]
                 }
                 _ => vec![self.clone()],
             })
         })
+    }
+
+    /// Returns `true` behind Envoy, Predixy and Codis. The router that
+    /// [`connect_all`](Self::connect_all) returns there has yet to open its connection.
+    pub(crate) fn has_known_proxy(&self) -> bool {
+        self.options().and_then(ConnectConfig::proxy).is_some()
     }
 
     /// Listens for Sentinel failovers indefinitely. Returns immediately for other topologies.
