@@ -1,7 +1,7 @@
 //! Code that follows the advice of the compile errors in `refusals/` must compile and acquire its
 //! lock. Valid code that merely resembles one of those compile-fail cases must also be accepted.
 
-#![deny(deprecated)]
+#![cfg_attr(snapshot_compiler, deny(deprecated))]
 
 use std::sync::Arc;
 

@@ -97,7 +97,7 @@ fn only_a_cfg_on_the_final_block_causes_a_warning() {
     fs::write(&file, SOURCE).unwrap();
     for edition in ["2021", "2024"] {
         for cfg in ["a", "b"] {
-            let mut command = compiler.command();
+            let mut command = compiler.command_with_warnings();
             compiler.add_runtime("lock_runtime", &mut command);
             command.args(["--edition", edition, "--cfg", cfg, "--out-dir"]);
             let output = command

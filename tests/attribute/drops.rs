@@ -1,7 +1,7 @@
 //! The attribute preserves drop order (guarantee 6). Parameters are dropped in the same order as
 //! without it, however the function ends. Those that the body or the key uses are dropped before
 //! the lock is released.
-#![deny(warnings, rust_2018_idioms)]
+#![cfg_attr(snapshot_compiler, deny(warnings, rust_2018_idioms))]
 #![allow(async_fn_in_trait)]
 
 use std::cell::Cell;

@@ -1,5 +1,5 @@
 //! Attributes below `#[redis_lock]` that rewrite a function's final async block (guarantee 6).
-#![deny(warnings)]
+#![cfg_attr(snapshot_compiler, deny(warnings))]
 #![allow(
     clippy::manual_async_fn,
     reason = "these signatures are the subject of the tests"

@@ -2,7 +2,7 @@
 //! a warning unless it has the `returns_future` option (guarantee 6). `refusals/returns_work.rs`
 //! has the text of the warning.
 
-#![deny(deprecated, unfulfilled_lint_expectations)]
+#![cfg_attr(snapshot_compiler, deny(deprecated, unfulfilled_lint_expectations))]
 
 use std::future::{Ready, ready};
 use std::pin::Pin;

@@ -1,6 +1,6 @@
 //! The attribute accepts functions, parameters, bodies and return types of every shape, in editions
 //! 2021 and 2024 (guarantee 6).
-#![deny(warnings, rust_2018_idioms)]
+#![cfg_attr(snapshot_compiler, deny(warnings, rust_2018_idioms))]
 #![allow(async_fn_in_trait)]
 
 use std::future::Future;

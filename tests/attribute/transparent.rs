@@ -3,7 +3,7 @@
 //! `drops.rs` covers drop order.
 //!
 //! The test relies on this crate having the default recursion limit.
-#![deny(warnings, rust_2018_idioms)]
+#![cfg_attr(snapshot_compiler, deny(warnings, rust_2018_idioms))]
 
 use std::cell::Cell;
 use std::mem::size_of_val;

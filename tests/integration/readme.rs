@@ -383,9 +383,7 @@ impl ExternalCrate {
             dir: temp_dir(),
             name,
         };
-        // A program may use only some of the README's dependencies, which Cargo 1.100 reports.
-        let lints = "\n[lints.cargo]\nunused_dependencies = \"allow\"\n";
-        let manifest = package + &adapt(dependencies) + &patch + lints;
+        let manifest = package + &adapt(dependencies) + &patch;
         external.write("Cargo.toml", &manifest);
         // The build is offline, so it must use the versions that the workspace has downloaded.
         external.write("Cargo.lock", &read("Cargo.lock"));
@@ -398,7 +396,8 @@ impl ExternalCrate {
         fs::write(path, text).unwrap();
     }
 
-    /// Runs a cargo command, which must succeed without warnings, and returns its output.
+    /// Runs a cargo command, which must succeed, and returns its output. On the Rust version of the
+    /// snapshots, it must also print no warning.
     async fn cargo(&self, command: &str) -> String {
         let mut cargo = self.command(command);
         let output = tokio::task::spawn_blocking(move || cargo.output())
@@ -413,7 +412,9 @@ impl ExternalCrate {
             "cargo {command}: {}\n{stdout}\n{stderr}",
             output.status
         );
-        assert_eq!(stderr, "", "cargo {command} printed warnings");
+        if cfg!(snapshot_compiler) {
+            assert_eq!(stderr, "", "cargo {command} printed warnings");
+        }
         stdout
     }
 

@@ -3,7 +3,10 @@
 //! editions 2021 and 2024, and the attribute must add no warning in either.
 //!
 //! Pitfalls that must be compile errors are in `refusals/`, under the same numbers.
-#![deny(warnings, rust_2018_idioms, let_underscore_drop)]
+#![cfg_attr(
+    snapshot_compiler,
+    deny(warnings, rust_2018_idioms, let_underscore_drop)
+)]
 #![allow(async_fn_in_trait)]
 
 mod borrowing;
