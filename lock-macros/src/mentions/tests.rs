@@ -38,11 +38,14 @@ fn assignments_are_distinguished_from_comparisons() {
     }
 }
 
-/// Scanning must take linear time, because a body may contain a long string with many braces, such
-/// as JSON.
+/// A body may contain a long string with many braces, such as JSON.
 #[test]
-fn long_strings_are_scanned_in_linear_time() {
-    let text = format!("{:?}", "{\"a\":".repeat(50_000));
-    let tokens: TokenStream = text.parse().unwrap_or_default();
-    assert!(!Mentions::variables_in(tokens).contains("b"));
+fn arguments_are_found_among_many_unclosed_braces() {
+    let json = "{\"a\":".repeat(25_000);
+    let text = format!("{{first}}{json}{{middle}}{json}{{last}} text");
+    let mentions = Mentions::variables_in(quote::quote!(#text));
+    for name in ["first", "middle", "last"] {
+        assert!(mentions.contains(name), "{name}");
+    }
+    assert!(!mentions.contains("a") && !mentions.contains("text"));
 }
