@@ -3,7 +3,10 @@
 
 use std::fs;
 
+use futures_util::future::BoxFuture;
+use lock_runtime::{LockError, redis_lock};
 use serde_json::Value;
+use tests::calls::{run, run_while_held};
 
 use super::diagnostics::Compiler;
 
@@ -117,4 +120,19 @@ fn only_a_cfg_on_the_final_block_causes_a_warning() {
             assert_eq!(lines, expected, "{edition}, {cfg}: {stderr}");
         }
     }
+}
+
+/// Clippy also checks here that the warning causes no lint for the leading item.
+#[test]
+fn block_that_the_cfg_keeps_runs_under_the_lock() {
+    #[redis_lock(key = "order", ttl = "30s")]
+    fn pay() -> BoxFuture<'static, Result<u8, LockError>> {
+        #![expect(deprecated, reason = "the `cfg` must warn")]
+        const PRICE: u8 = 7;
+        #[cfg(test)]
+        Box::pin(async move { Ok(PRICE) })
+    }
+
+    assert_eq!(run(pay()).unwrap(), 7);
+    assert!(run_while_held("order", pay()).unwrap_err().is_busy());
 }
