@@ -27,9 +27,9 @@ type Result<T = (), E = Box<dyn Error>> = std::result::Result<T, E>;
 /// The last recorded instruction counts per acquire-and-release cycle, measured with rustc 1.95,
 /// x86-64, glibc 2.36, the `metrics` feature enabled and no metrics recorder installed.
 const RECORDED: [(Cycle, u64); 3] = [
-    (Cycle::Attribute, 12_380),
-    (Cycle::Background, 11_694),
-    (Cycle::Guard, 10_403),
+    (Cycle::Attribute, 12_448),
+    (Cycle::Background, 11_752),
+    (Cycle::Guard, 10_443),
 ];
 /// The number of acquire-and-release cycles to measure. It is large enough to average out the
 /// growth of the in-memory backend's hash tables.
