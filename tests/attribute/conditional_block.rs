@@ -1,11 +1,8 @@
 //! A `#[cfg]` that can remove a function's final async block removes its lock too, so the compiler
 //! warns about it in every configuration (guarantee 1).
 
-use std::fs;
-
 use futures_util::future::BoxFuture;
 use lock_runtime::{LockError, redis_lock};
-use serde_json::Value;
 use tests::calls::{run, run_while_held};
 
 use super::diagnostics::Compiler;
@@ -92,33 +89,8 @@ pub fn as_advised() -> Call {
 
 #[test]
 fn only_a_cfg_on_the_final_block_causes_a_warning() {
-    let marked = (1..).zip(SOURCE.lines());
-    let marked = marked.filter_map(|(number, line)| line.ends_with("// warns").then_some(number));
-    let expected: Vec<u64> = marked.collect();
-    let compiler = Compiler::find();
-    let file = compiler.out.path().join("service.rs");
-    fs::write(&file, SOURCE).unwrap();
-    for edition in ["2021", "2024"] {
-        for cfg in ["a", "b"] {
-            let mut command = compiler.command_with_warnings();
-            compiler.add_runtime("lock_runtime", &mut command);
-            command.args(["--edition", edition, "--cfg", cfg, "--out-dir"]);
-            let output = command
-                .arg(compiler.out.path())
-                .arg(&file)
-                .output()
-                .unwrap();
-            let stderr = String::from_utf8(output.stderr).unwrap();
-            assert!(output.status.success(), "{stderr}");
-            let mut lines: Vec<u64> = stderr
-                .lines()
-                .filter(|report| report.contains("runs without the lock"))
-                .map(|report| serde_json::from_str::<Value>(report).unwrap())
-                .map(|report| report["spans"][0]["line_start"].as_u64().unwrap())
-                .collect();
-            lines.sort_unstable();
-            assert_eq!(lines, expected, "{edition}, {cfg}: {stderr}");
-        }
+    for cfg in ["a", "b"] {
+        Compiler::find().assert_marked_lines_warn(SOURCE, cfg, &[], "runs without the lock");
     }
 }
 

@@ -4,6 +4,7 @@
 //! few dependencies, and `edition_2021/` compiles some of these files in edition 2021.
 
 pub mod advice;
+pub mod attribute_order;
 pub mod conditional_block;
 pub mod diagnostics;
 pub mod drops;

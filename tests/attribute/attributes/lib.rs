@@ -71,3 +71,28 @@ pub fn nests_async_block(_: TokenStream, item: TokenStream) -> TokenStream {
     Nest.visit_item_fn_mut(&mut function);
     quote!(#function).into()
 }
+
+/// Passes the body to the function `in_transaction`, which must be in scope. Like several published
+/// transaction macros, it discards the function's other attributes.
+#[proc_macro_attribute]
+pub fn transactional(_: TokenStream, item: TokenStream) -> TokenStream {
+    let ItemFn {
+        vis, sig, block, ..
+    } = parse_macro_input!(item as ItemFn);
+    let statements = &block.stmts;
+    let body = if sig.asyncness.is_some() {
+        quote!(in_transaction(async move { #(#statements)* }).await)
+    } else {
+        quote!(::std::boxed::Box::pin(in_transaction(#block)))
+    };
+    quote!(#vis #sig { #body }).into()
+}
+
+/// Discards the statements before the final expression, as some tracing macros do if a function
+/// ends in `Box::pin(..)`.
+#[proc_macro_attribute]
+pub fn keeps_only_the_tail(_: TokenStream, item: TokenStream) -> TokenStream {
+    let mut function = parse_macro_input!(item as ItemFn);
+    function.block.stmts = Vec::from_iter(function.block.stmts.pop());
+    quote!(#function).into()
+}

@@ -1,0 +1,46 @@
+//! Recognizes the attributes below `#[redis_lock]`. They expand later, so they wrap the lock.
+
+use proc_macro2::{Ident, TokenStream};
+use syn::{Attribute, PathSegment};
+
+use crate::errors::warning;
+
+/// Warns about each attribute whose name suggests a database transaction. The compiler has already
+/// expanded each `cfg_attr`.
+pub(crate) fn transaction_warnings(attrs: &[Attribute]) -> TokenStream {
+    // The other macro may discard the `allow` before the compiler reads it.
+    if attrs.iter().any(allows_deprecated) {
+        return TokenStream::new();
+    }
+    let names = attrs.iter().filter_map(|attr| attr.path().segments.last());
+    let names = names.filter(|name| is_transaction(&name.ident));
+    let note = "an attribute below `redis_lock` runs outside the lock, so a transaction commits after the release, and \
+                updates can be lost: move this attribute and the body to a second function that this one calls, and \
+                never call this one inside a transaction. If it commits no locked data, add `#[allow(deprecated)]`";
+    names.map(|name| warning(name.ident.span(), note)).collect()
+}
+
+fn is_transaction(name: &Ident) -> bool {
+    let name = name.to_string().to_lowercase();
+    name.split('_')
+        .any(|word| word.contains("transact") || matches!(word, "tx" | "txn" | "atomic" | "uow"))
+}
+
+fn allows_deprecated(attr: &Attribute) -> bool {
+    attr.meta.require_list().is_ok_and(|list| {
+        let mut lints = list.tokens.clone().into_iter();
+        list.path.is_ident("allow") && lints.any(|lint| lint.to_string() == "deprecated")
+    })
+}
+
+/// Returns `true` unless `attr` is known to leave the function an `async fn`.
+pub(crate) fn may_rewrite(attr: &Attribute) -> bool {
+    const BUILT_IN: &str = "allow cfg clippy cold deny deprecated diagnostic doc expect export_name forbid inline \
+         must_use no_mangle rustfmt target_feature track_caller warn";
+    const HARMLESS: &str = "debug_handler instrument redis_lock";
+    let segments = &attr.path().segments;
+    let is_in = |known: &str, at: Option<&PathSegment>| {
+        at.is_some_and(|at| known.split(' ').any(|known| at.ident == known))
+    };
+    !is_in(BUILT_IN, segments.first()) && !is_in(HARMLESS, segments.last())
+}
