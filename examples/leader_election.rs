@@ -28,7 +28,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 /// The longest time that a crashed leader blocks its successor. A longer ttl tolerates longer Redis
-/// outages.
+/// outages. Use 30 s behind a Redis proxy.
 const TTL: Duration = Duration::from_secs(3);
 
 /// Competes for leadership, and repeats `step` as the leader, until `shutdown` completes.
@@ -85,6 +85,9 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
 /// Replace this with the leader's work. A step can be dropped at any `.await`, so it must be safe to
 /// restart, must leave no task running, and each of its writes must be safe to land late. A step
 /// that finds no work should sleep briefly.
+///
+/// Load progress, such as a cursor, in the step and not in `main`, because another node may have
+/// led in the meantime.
 async fn do_one_step(name: &str) -> Result<()> {
     sleep(Duration::from_millis(500)).await;
     println!("{name} is leading");

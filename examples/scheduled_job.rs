@@ -43,7 +43,8 @@ async fn build_report() -> Result<()> {
     Ok(())
 }
 
-/// Sleeps until the next run, and returns its scheduled Unix time.
+/// Sleeps until the next run, and returns its scheduled Unix time. All hosts compute the same
+/// times. With `interval`, each host would have its own schedule, and could repeat the job.
 async fn next_run() -> Result<u64> {
     let now = UNIX_EPOCH.elapsed()?;
     let due = (now.as_secs() + 1).next_multiple_of(INTERVAL_SECONDS);

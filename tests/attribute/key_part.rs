@@ -36,6 +36,20 @@ async fn guard_excludes_a_template_and_an_expression() {
     }
 }
 
+#[tokio::test]
+async fn formatted_value_matches_a_placeholder_with_that_format() {
+    #[redis_lock(key = "order:<id:08>:<sku:6>", ttl = "30s", manager = locks)]
+    async fn padded(locks: &LockManager, id: u64, sku: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    let (locks, id, sku) = (LockManager::in_memory(), 7, "A/B");
+    let parts = [key_part(format!("{id:08}")), key_part(format!("{sku:6}"))];
+    let key = format!("order:{}:{}", parts[0], parts[1]);
+    let _guard = locks.lock(key, TTL).await.unwrap();
+    assert!(padded(&locks, id, sku).await.unwrap_err().is_busy());
+}
+
 #[test]
 fn any_text_gives_the_key_or_the_fault_of_a_placeholder() {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();

@@ -13,6 +13,8 @@ mod jobs;
 mod ledger;
 mod requests;
 mod retry;
+mod spawned_tasks;
+mod transaction_attribute;
 
 const ERRORS: &str = include_str!("../../lock-runtime/docs/errors.md");
 const ORDERS: &str = include_str!("../../lock-runtime/docs/orders.md");

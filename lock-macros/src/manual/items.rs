@@ -24,7 +24,7 @@ const ITEMS: &[(&str, &str)] = &[
         "AlreadyConfigured Busy Connect InvalidKey InvalidOption Lost NotConfigured Reentrant \
          Unavailable",
     ),
-    ("LockGuard", "detach"),
+    ("LockGuard", "detach release()"),
     (
         "LockManager",
         "connect connect_lazy from_env inspect layer() list remove scope shutdown snapshot topology",
@@ -133,6 +133,7 @@ mod tests {
             ("lock.key()", "Lease::key"),
             ("error.key()", "LockError::key"),
             ("guard.detach()", "LockGuard::detach"),
+            ("guard.release().await", "LockGuard::release"),
             ("locks.remove(key, &token).await?", "LockManager::remove"),
             ("lost()", "Lease::lost"),
         ] {

@@ -50,7 +50,7 @@ pub use crate::types::options::OnCancel;
 ///     Ok(Some(42))
 /// }
 ///
-/// /// A function that returns `()` has to handle the other errors itself.
+/// /// A job that returns `()` has to handle the other errors itself.
 /// #[redis_lock(key = "cache:sweep", ttl = "30s", or_else = |error| if !error.is_busy() { eprintln!("{error}") })]
 /// async fn sweep() {}
 /// # fn main() {}
@@ -81,7 +81,7 @@ pub fn on_cancel(mut request: LockRequest, on_cancel: OnCancel) -> LockRequest {
     message = "`skip` cannot be used in a function that returns `{Self}`",
     label = "returns a `Result`, so that a Redis outage is not mistaken for a busy lock",
     note = "return `Result<{Self}, LockError>`",
-    note = "or handle the other errors in a closure; for `()`, write `or_else = |error| if !error.is_busy() {{ eprintln!(\"{{error}}\") }}`"
+    note = "or handle the other errors in a closure; for a job that returns `()`, write `or_else = |error| if !error.is_busy() {{ eprintln!(\"{{error}}\") }}`"
 )]
 pub trait FromSkip<R> {
     /// Returns `output`.

@@ -108,7 +108,8 @@ pub(crate) fn no_hash_tag(site: CallSite, key: &str, prefix: &str) {
             "the keys of this multi-key lock have no common hash tag, so a proxy with several shards can give a key two \
              holders. Enable hash tags in the proxy, and put one in the prefix of every process, as in \
              `.prefix(\"{prefix}{{app}}:\")`. Both steps move keys, so first stop all processes that use these locks. \
-             Ignore this if the proxy stores locks on only one server. This is logged once for each function"
+             The proxy's setting can hide other clients' data. A proxy with only one server needs no tag, and no tag \
+             helps if the proxy rewrites keys. This is logged once for each function"
         );
     });
 }

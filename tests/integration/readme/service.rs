@@ -8,12 +8,12 @@ use tests::PATIENCE;
 
 use super::{
     ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, framework_recipes,
-    postgres_recipe, read,
+    postgres_recipe, read, workspace,
 };
 use crate::frameworks::{send, send_until_reset};
 
 /// Each recipe's module, a text that identifies its block, and the names that it leaves open.
-const RECIPES: [(&str, &str, &str); 19] = [
+const RECIPES: [(&str, &str, &str); 20] = [
     ("at_most_once", "fn nightly_report()", "build_report"),
     ("best_effort", "fn refresh_locked", "refresh"),
     ("blocking", "fn compact", "Index"),
@@ -28,6 +28,11 @@ const RECIPES: [(&str, &str, &str); 19] = [
     ("readiness", "fn is_ready", ""),
     ("rebuild", "fn request_rebuild", "Site"),
     ("retry", "fn send_with_retries", "send_invoice"),
+    (
+        "sale",
+        "fn sell",
+        "in_transaction, take_one_from_stock, transactional",
+    ),
     ("serializable", "enum ApiError", ""),
     ("signals", "fn terminated", ""),
     ("streaming", "fn export", "read_rows"),
@@ -58,7 +63,7 @@ pub(super) fn serializable_error() -> String {
 
 /// Returns the source of a module for each recipe. Only the visibility of its items changes.
 fn recipe_modules() -> String {
-    let pages = ["errors", "orders", "recipes", "web-services"];
+    let pages = ["errors", "orders", "recipes", "redis_lock", "web-services"];
     let pages = pages.map(|page| read(format!("{MANUAL}/{page}.md")));
     let elsewhere = [
         &[end_of_main(), postgres_recipe()][..],
@@ -95,6 +100,9 @@ async fn start() -> ReadmeService {
     let more = more.replace("\nsqlx = ", "\n# sqlx = ");
     // The reader's error type already derives `Serialize`.
     let more = more + "\nserde = { version = \"1\", features = [\"derive\"] }";
+    // The reader already has a transaction attribute.
+    let attributes = workspace().join("tests/attribute/attributes");
+    let more = format!("{more}\nattributes.path = '{}'", attributes.display());
     // The other tests compile the recipes in edition 2024.
     let shop = ExternalCrate::new("service", "2021", |dependencies| dependencies + &more);
     for file in ["callers.rs", "shop.rs"] {
@@ -153,6 +161,7 @@ async fn assert_requests_work(service: &ReadmeService) {
             ("payment", 200, ""),
             ("withdrawal", 200, "70"),
             ("withdrawal", 500, "duplicate request"),
+            ("sale", 200, "()"),
             ("approval", 200, "()"),
             ("report", 200, "\"report\""),
             ("refresh", 200, "42"),

@@ -21,6 +21,8 @@ const WITHOUT_A_SUCCESSOR: [(Event, Verdict); 3] = [
 ];
 
 mod at_most_once {
+    use tokio::time::{Instant, sleep, sleep_until};
+
     use super::*;
 
     include!("../recipes/at_most_once.rs");
@@ -45,6 +47,22 @@ mod at_most_once {
         ];
         assert_eq!(found, expected);
         assert_documented(ORDERS, include_str!("../recipes/at_most_once.rs"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hosts_on_one_schedule_run_the_job_once_in_each_period() {
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
+        prepare(folder.path(), Event::Duplicate);
+        let (midnight, minute) = (Instant::now(), Duration::from_secs(60));
+        let host = async |start: u32, clock_skew: u32| {
+            sleep(minute * start).await;
+            for hour in 1..=4 {
+                sleep_until(midnight + minute * (hour * 60 + clock_skew)).await;
+                locks.scope(nightly_report()).await.unwrap();
+            }
+        };
+        tokio::join!(host(0, 0), host(20, 1), host(40, 4));
+        assert_eq!(ledger().count("finished"), 4);
     }
 }
 
@@ -225,6 +243,56 @@ mod leader {
             });
             assert_eq!(found, [(Hang, Lost)]);
         }
+    }
+}
+
+/// The leader recipe with a cursor, which it loads as the manual advises.
+mod leader_with_a_cursor {
+    use std::cell::RefCell;
+    use std::time::Duration;
+
+    use lock_runtime::redis_lock;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Sends one of 60 events each second, and fails when it reaches `end`.
+    #[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX,
+                 on_lost = cancel, on_cancel = release)]
+    async fn lead(
+        sent: &RefCell<Vec<usize>>,
+        load_time: Duration,
+        end: usize,
+    ) -> anyhow::Result<()> {
+        let load_cursor = async {
+            sleep(load_time).await;
+            sent.borrow().len()
+        };
+        for event in timeout(SECOND * 30, load_cursor).await?..end {
+            sleep(SECOND).await;
+            sent.borrow_mut().push(event);
+        }
+        anyhow::bail!("the node has stopped")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn successor_continues_at_the_cursor_even_after_a_hung_load() {
+        let (sent, locks) = (RefCell::default(), LockManager::in_memory());
+        let node = async |start: u32, load_time, end| {
+            sleep(SECOND * start).await;
+            locks.scope(lead(&sent, load_time, end)).await.unwrap_err();
+        };
+        let nodes = async {
+            tokio::join!(
+                node(0, SECOND * 5, 50),
+                node(1, Duration::MAX, 60),
+                node(2, SECOND, 60)
+            )
+        };
+        timeout(SECOND * 3600, nodes).await.unwrap();
+        assert_eq!(sent.take(), (0..60).collect::<Vec<_>>());
     }
 }
 

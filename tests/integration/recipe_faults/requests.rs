@@ -1,4 +1,4 @@
-//! The README's handler, and the recipe for duplicate requests.
+//! The README's handler, the advice on authorization, and the recipe for duplicate requests.
 
 use super::harness::Event::{
     CallerLeaves, Duplicate, Hang, Kill, LeaseLost, NestedBusy, NestedDone, Panic,
@@ -91,6 +91,67 @@ mod handler {
                 [(Duplicate, Repeated), (CallerLeaves, Repeated)]
             );
         }
+    }
+}
+
+mod authorization {
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    use axum::extract::{FromRequestParts, Path, State};
+    use axum::http::{Request, StatusCode, request::Parts};
+    use axum::{RequestPartsExt as _, Router, routing::post};
+    use futures_util::future::join_all;
+    use lock_runtime::{LockError, LockManager, redis_lock};
+    use tower::ServiceExt as _;
+
+    type Database = Arc<Mutex<Vec<Order>>>;
+
+    /// As an extractor, it loads the order and checks its owner.
+    #[derive(Clone, Copy)]
+    struct Order {
+        id: usize,
+        owner: &'static str,
+        items: u32,
+    }
+
+    impl FromRequestParts<Database> for Order {
+        type Rejection = StatusCode;
+
+        async fn from_request_parts(parts: &mut Parts, db: &Database) -> Result<Self, StatusCode> {
+            let Path(id) = parts.extract::<Path<usize>>().await.unwrap();
+            let order = db.lock().unwrap()[id];
+            let is_owner = parts.headers["user"] == order.owner;
+            is_owner.then_some(order).ok_or(StatusCode::FORBIDDEN)
+        }
+    }
+
+    #[redis_lock(key = "order:<authorized.id>", ttl = "30s", wait = "5s")]
+    async fn add_item(State(db): State<Database>, authorized: Order) -> Result<(), LockError> {
+        let mut order = db.lock().unwrap()[authorized.id];
+        order.items += 1;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        db.lock().unwrap()[order.id] = order;
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn handler_that_reads_the_row_again_loses_no_update() {
+        let (owner, items) = ("customer-1", 0);
+        let orders = (0..20).map(|id| Order { id, owner, items });
+        let db = Database::new(Mutex::new(orders.collect()));
+        let routes = Router::new()
+            .route("/{id}", post(add_item))
+            .layer(LockManager::in_memory().layer().finish_on_cancel())
+            .with_state(Arc::clone(&db));
+        let clients = (0..40).map(async |client| {
+            let request = Request::post(format!("/{}", client / 2)).header("user", owner);
+            let response = routes.clone().oneshot(request.body(String::new()).unwrap());
+            response.await.unwrap().status()
+        });
+        assert_eq!(join_all(clients).await, [StatusCode::OK; 40]);
+        let items: u32 = db.lock().unwrap().iter().map(|order| order.items).sum();
+        assert_eq!(items, 40);
     }
 }
 

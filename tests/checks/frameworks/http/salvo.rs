@@ -77,3 +77,45 @@ async fn recipe_works_inside_the_timeout_and_panic_middleware() {
     shop::wait_for("will-panic", "request_unfinished").await;
     locks.shutdown(shop::PATIENCE).await.unwrap();
 }
+
+mod locked_handler {
+    use lock_runtime::{key_part, redis_lock};
+
+    use super::*;
+
+    include!(concat!(env!("CARGO_MANIFEST_DIR"), "/error.rs"));
+
+    impl Scribe for ApiError {
+        fn render(self, res: &mut Response) {
+            let Self::Lock { status, .. } = self;
+            res.status_code(status.try_into().unwrap());
+        }
+    }
+
+    #[redis_lock(key = format!("user:{}", key_part(req.param::<u64>("id").unwrap())), ttl = "30s")]
+    #[handler]
+    async fn rename(req: &mut Request) -> Result<(), ApiError> {
+        shop::record(req.uri().path(), "renamed");
+        Ok(())
+    }
+
+    /// Guarantee 4.
+    #[tokio::test]
+    async fn client_gets_200_only_if_the_work_is_done() {
+        let (listener, address) = clients::listen().await;
+        let locks = LockManager::in_memory();
+        let router = Router::new().hoop(recipe::call(locks.layer().finish_on_cancel()));
+        let server = Server::new(TcpAcceptor::try_from(listener).unwrap());
+        tokio::spawn(server.serve(router.path("users/{id}").post(rename)));
+        let post = async |path| {
+            let response = clients::post(address, Version::HTTP_11, path).await;
+            (response.status().as_u16(), shop::count(path, "renamed"))
+        };
+        let faults = locks.faults().unwrap();
+        assert_eq!(post("users/1").await, (200, 1));
+        faults.give_to("user:2", "another", Duration::from_secs(3600));
+        assert_eq!(post("users/2").await, (409, 0));
+        faults.go_down();
+        assert_eq!(post("users/3").await, (503, 0));
+    }
+}

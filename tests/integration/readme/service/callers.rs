@@ -12,7 +12,7 @@ use crate::serializable::ApiError;
 use crate::shop::{Cache, Database, Identity, Index, Pool, Site};
 use crate::{
     at_most_once, best_effort, blocking, cache, cloud_tokens, duplicates, fencing, middleware,
-    migration, readiness, rebuild, retry, signals, streaming, takeover, transaction,
+    migration, readiness, rebuild, retry, sale, signals, streaming, takeover, transaction,
 };
 
 pub fn routes(locks: &LockManager) -> Router {
@@ -22,6 +22,7 @@ pub fn routes(locks: &LockManager) -> Router {
     let withdrawal = async move |Path(id)| {
         respond(transaction::withdraw(pool, format!("request {id}"), id, 30).await)
     };
+    let sale = async |Path(sku)| respond(sale::sell(sku).await);
     let approval = async |Path(id)| respond(fencing::approve(id).await);
     let report = async |Path(id)| respond(cache::report(&Cache, id).await);
     let refresh = async |Path(id)| respond(best_effort::refresh_best_effort(id).await);
@@ -32,6 +33,7 @@ pub fn routes(locks: &LockManager) -> Router {
         .route("/readiness/{id}", post(ready))
         .route("/payment/{id}", post(payment))
         .route("/withdrawal/{id}", post(withdrawal))
+        .route("/sale/{sku}", post(sale))
         .route("/approval/{id}", post(approval))
         .route("/report/{id}", post(report))
         .route("/refresh/{id}", post(refresh))

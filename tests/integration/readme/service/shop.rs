@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
+pub use attributes::transactional;
 use tokio::time::sleep;
 
 /// Long enough that a process which exits without waiting cuts the step off.
@@ -110,6 +111,14 @@ pub fn run_transaction(pool: &Pool, request: &str, _id: i64, cents: i64) -> Resu
 // The remaining names always succeed. Other tests inject faults into their recipes.
 
 pub async fn build_report() -> Result<()> {
+    Ok(())
+}
+
+pub async fn in_transaction(body: impl std::future::Future<Output = Result<()>>) -> Result<()> {
+    body.await
+}
+
+pub async fn take_one_from_stock(_sku: i64) -> Result<()> {
     Ok(())
 }
 
