@@ -150,6 +150,8 @@ fn check_spec(spec: &str) -> Result<&str, String> {
     }
 }
 
+pub(crate) const HAS_TYPE_ARGUMENTS: &str = "has type arguments, which are not supported";
+
 const GRAMMAR: &str = "a placeholder is a parameter, `self` or a constant, followed by fields, indices and method calls";
 
 /// The maximum nesting depth of arguments.
@@ -208,10 +210,7 @@ impl<'a> PlaceholderParser<'a> {
         }
         while self.eat("::") {
             if self.rest.starts_with('<') {
-                return Err(
-                    "has type arguments, which are not supported: define a constant for the value"
-                        .to_owned(),
-                );
+                return Err(HAS_TYPE_ARGUMENTS.to_owned());
             }
             let name = self.name_after("::")?;
             tokens.extend(quote_spanned!(span=> ::#name));
@@ -236,8 +235,11 @@ impl<'a> PlaceholderParser<'a> {
                     .to_owned(),
             );
         }
+        if self.rest.starts_with("::<") {
+            return Err(HAS_TYPE_ARGUMENTS.to_owned());
+        }
         if self.rest.starts_with("::") {
-            return Err("has type arguments, which are not supported".to_owned());
+            return Err(self.unexpected());
         }
         if !self.eat("(") {
             return Ok(name.into_token_stream());

@@ -126,6 +126,21 @@ impl TemplateParser<'_> {
                 self.flush();
                 self.template.parts.push(Part::Placeholder(placeholder));
             }
+            Err(message) if message == placeholder::HAS_TYPE_ARGUMENTS => {
+                let value = if self.verbatim {
+                    "id"
+                } else {
+                    "lock_runtime::key_part(id)"
+                };
+                self.errors.push(format!(
+                    "the placeholder `<{inside}>` {message}: write the key as an expression, and insert \
+                     each value as in `key = format!(\"user:{{}}\", {value})`. Reject a missing or blank value \
+                     before the call, because all such calls would share one lock"
+                ));
+                // This `>` closes the type arguments, so any later error would be spurious.
+                self.open.clear();
+                return "";
+            }
             Err(message) => self
                 .errors
                 .push(format!("the placeholder `<{inside}>` {message}")),

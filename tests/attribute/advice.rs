@@ -24,6 +24,22 @@ fn key_template_accepts_an_extractor_field_and_a_loop_over_a_vec() {
 }
 
 #[test]
+fn key_expression_accepts_type_arguments() {
+    #[redis_lock(key = format!("user:{}", lock_runtime::key_part(name.chars().collect::<String>())), ttl = "30s", lease = lock)]
+    async fn encoded(name: &str) -> Outcome<String> {
+        Ok(lock.key().to_owned())
+    }
+
+    #[redis_lock(key = format!("user:{}", name.chars().collect::<String>()), verbatim, ttl = "30s", lease = lock)]
+    async fn verbatim(name: &str) -> Outcome<String> {
+        Ok(lock.key().to_owned())
+    }
+
+    assert_eq!(run(encoded("a/b")).unwrap(), "user:a%2Fb");
+    assert_eq!(run(verbatim("a/b")).unwrap(), "user:a/b");
+}
+
+#[test]
 fn annotated_axum_handlers_return_409_if_the_lock_is_held() {
     #[redis_lock(key = "o", ttl = "30s", or_else = lock_runtime::axum::refuse)]
     async fn status() -> StatusCode {

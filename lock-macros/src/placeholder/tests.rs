@@ -143,6 +143,7 @@ fn invalid_placeholders_are_rejected() {
         ("id.await", "uses `.await`"),
         ("f(id)", "calls a function"),
         ("a.b::<u8>()", "type arguments"),
+        ("a.b::08", "cannot be parsed at `::08`"),
         ("a::<u8>::B", "type arguments"),
         ("a <b", "contains a `<`"),
         ("a.", "ends where a name should follow `.`"),

@@ -78,6 +78,27 @@ fn braces_are_literal_and_remembered() {
 }
 
 #[test]
+fn type_arguments_cause_one_error_that_advises_an_expression() {
+    let span = Span::call_site();
+    for key in [
+        "user:<req.param::<u64>(\"id\")>",
+        "{user:<req.get::<Vec<u8>>().len()>}:<id>",
+        "<Shard::<u8>::NAME>",
+        "<names.get(id.parse::<u8>())>",
+    ] {
+        for verbatim in [false, true] {
+            let found = Template::parse(key, verbatim, span, &|_| span)
+                .err()
+                .unwrap();
+            assert_eq!(found.len(), 1, "{found:?}");
+            assert!(found[0].contains("key = format!("), "{found:?}");
+            // `key_part` would change the key of a `verbatim` template.
+            assert_eq!(found[0].contains("key_part"), !verbatim, "{found:?}");
+        }
+    }
+}
+
+#[test]
 fn unbalanced_or_empty_delimiters_are_rejected() {
     for (key, expected) in [
         ("o:<id", "`<id` is not closed"),
