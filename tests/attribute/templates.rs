@@ -32,7 +32,7 @@ pub(crate) mod uniqueness {
     use super::*;
     use proptest::prelude::*;
     use proptest::sample::select;
-    use proptest::test_runner::TestRunner;
+    use proptest::test_runner::{RngSeed, TestRunner};
 
     /// A template, the function that uses it, and a function that formats its values without
     /// encoding.
@@ -183,6 +183,7 @@ pub(crate) mod uniqueness {
         let keys = Keys::new();
         let config = ProptestConfig {
             cases: 150,
+            rng_seed: RngSeed::Fixed(1),
             failure_persistence: None,
             ..ProptestConfig::default()
         };

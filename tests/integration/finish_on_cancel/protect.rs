@@ -107,6 +107,7 @@ async fn panic_releases_the_lock_and_is_reported() {
             assert!(tokio::spawn(request).await.unwrap_err().is_panic());
         }
         locks.shutdown(LIMIT / 2).await.unwrap();
+        assert!(locks.inspect("order:1").await.unwrap().is_none());
         assert_eq!(warnings(&events), ["request_unfinished"]);
     }
 }

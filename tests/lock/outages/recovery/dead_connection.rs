@@ -137,7 +137,7 @@ async fn resent_acquisition_leaves_no_key_if_the_original_arrives_late() {
 /// A connection that keeps delivering replies is busy, not dead. Spare connections would only
 /// add load (guarantee 5).
 #[tokio::test]
-async fn heavily_loaded_connection_is_not_replaced() {
+async fn heavy_load_opens_at_most_one_spare_connection_per_second() {
     let _busy = one_at_a_time().await;
     let (_server, proxy, locks) = behind_a_proxy().await;
     lock_and_release(&locks).await;
