@@ -298,6 +298,9 @@ impl SentinelSet {
     /// Waits until a Sentinel reports a primary other than `old`, and that server reports the
     /// primary role. Returns the new primary and the time at which this was observed.
     ///
+    /// The other Sentinels can still report `old`, until
+    /// [`wait_for_agreement`](Self::wait_for_agreement) returns.
+    ///
     /// # Panics
     ///
     /// If the wait times out.
@@ -317,6 +320,26 @@ impl SentinelSet {
                 "no other primary within {CONVERGENCE_TIMEOUT:?}"
             );
             crate::clock::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    /// Waits until every Sentinel reports a primary other than `old`.
+    ///
+    /// # Panics
+    ///
+    /// If the wait times out.
+    pub async fn wait_for_agreement(&self, old: &RedisServer) {
+        for sentinel in &self.sentinels {
+            let knows = async || {
+                let primary = self.primary_of(sentinel).await;
+                primary.is_some_and(|primary| primary.port() != old.port())
+            };
+            eventually(
+                "the Sentinel knows of the failover",
+                CONVERGENCE_TIMEOUT,
+                knows,
+            )
+            .await;
         }
     }
 

@@ -221,18 +221,7 @@ async fn exclusion_and_call_time_limits_hold_when_the_primary_is_killed() {
     let old = &set.servers()[0];
     old.kill().await;
     let (_, promoted) = set.promoted(old).await;
-    for sentinel in set.sentinels() {
-        eventually(
-            "the Sentinel names a new primary",
-            PATIENCE * 3,
-            async || {
-                set.primary_of(sentinel)
-                    .await
-                    .is_some_and(|primary| primary.port() != old.port())
-            },
-        )
-        .await;
-    }
+    set.wait_for_agreement(old).await;
     let first = locks.lock("after", TTL).acquire().await;
     first
         .expect("the first call after the failover succeeds")
