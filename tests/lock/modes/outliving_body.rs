@@ -196,7 +196,7 @@ async fn renewal_of_a_dropped_middle_call_continues_on_redis() {
         start.send(()).unwrap();
         finished.await.unwrap()
     };
-    let charge = level!(ttl = "3s", renew, on_cancel = finish).call(&locks, work.boxed());
+    let charge = level!(ttl = "3s", on_cancel = finish).call(&locks, work.boxed());
     let checkout = level!(ttl = "3s", renew).call(&locks, charge);
     tokio::select! {
         result = level!(ttl = "3s").call(&locks, checkout) => panic!("{result:?}"),
