@@ -13,7 +13,7 @@ async fn sync_order(order_id: u64) -> Result<(), LockError> {
 
 #[tokio::main]
 async fn main() -> Result<(), LockError> {
-    tracing_subscriber::fmt().init(); // logs each lost lock as a warning
+    tracing_subscriber::fmt().init(); // shows warnings about lost locks
     let locks = if let Ok(url) = std::env::var("REDIS_URL") {
         let builder = LockManager::builder().prefix("example:");
         builder.connect(&url).await?

@@ -77,7 +77,7 @@ async fn run_host(host: &str) -> Result<()> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    tracing_subscriber::fmt().init(); // logs each lost lock as a warning
+    tracing_subscriber::fmt().init(); // shows warnings about lost locks
     let builder = LockManager::builder().prefix("example:");
     let locks = if let Ok(url) = env::var("REDIS_URL") {
         builder.connect(&url).await?
