@@ -33,6 +33,41 @@ mod from_set_nx {
     }
 }
 
+mod from_a_retained_key {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    /// `mailed` stands for the database, and lists the user of each mail.
+    #[lock_runtime::redis_lock(key = "welcome:<user>", ttl = "30s", hold_after_ok = "1h")]
+    async fn welcome(mailed: &RefCell<Vec<u64>>, user: u64) -> Result<(), LockError> {
+        if !mailed.borrow().contains(&user) {
+            mailed.borrow_mut().push(user);
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn database_check_stops_a_retry_that_outlasts_the_old_key() {
+        let server = RedisServer::start().await;
+        let new = patient().connect(&server.url()).await.unwrap();
+        let mailed = RefCell::new(Vec::new());
+        for user in 0..20 {
+            // The old code has sent the mail, and has kept its key.
+            let key = format!("lock:welcome:{user}");
+            server.set_px(&key, "old", 3_600_000).await;
+            mailed.borrow_mut().push(user);
+
+            let error = new.scope(welcome(&mailed, user)).await.unwrap_err();
+            assert!(error.is_busy() && error.is_retryable() && !error.is_done());
+            // Deleting the key stands for the rest of its ttl.
+            server.del(&key).await;
+            new.scope(welcome(&mailed, user)).await.unwrap();
+        }
+        assert_eq!(mailed.borrow().len(), 20);
+    }
+}
+
 mod from_rslock {
     use super::*;
 

@@ -13,6 +13,7 @@ mod jobs;
 mod ledger;
 mod requests;
 mod retry;
+mod sessions;
 mod spawned_tasks;
 mod transaction_attribute;
 

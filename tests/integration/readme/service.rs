@@ -47,7 +47,6 @@ const RECIPES: [(&str, &str, &str); 20] = [
 /// The default panic hook does not lock standard error, so it could split a recipe's message.
 const START_OF_MAIN: &str = "
     std::panic::set_hook(Box::new(|panic| eprintln!(\"{panic}\")));
-    let (mut queue, node) = (shop::Queue::default(), shop::Node::default());
     tokio::spawn(callers::run_jobs(locks.clone()));
     #[cfg(unix)]";
 
@@ -117,7 +116,8 @@ async fn start() -> ReadmeService {
             .replace("Router::new()", "callers::routes(locks)")
             .replace("#[cfg(unix)]", START_OF_MAIN);
         let own = "mod callers; mod shop; use {consumer::consume, leader::run_node};";
-        [&start, &end_of_main(), "}", own, &recipe_modules()].join("\n")
+        let last = "let node = shop::Node::default(); let mut queue = shop::Queue::default();";
+        [&start, last, &end_of_main(), "}", own, &recipe_modules()].join("\n")
     };
     ReadmeService::start_in(shop, add_recipes).await
 }

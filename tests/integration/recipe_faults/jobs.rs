@@ -64,6 +64,28 @@ mod at_most_once {
         tokio::join!(host(0, 0), host(20, 1), host(40, 4));
         assert_eq!(ledger().count("finished"), 4);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn job_that_starts_separately_runs_once_beside_a_slow_job() {
+        /// Takes longer than the report's key is retained, on the one host that runs it.
+        #[redis_lock(key = "job:cleanup", ttl = "1h", hold_at_least = "5m", or_else = skip)]
+        async fn slow_job() -> anyhow::Result<()> {
+            sleep(Duration::from_secs(20 * 60)).await;
+            Ok(())
+        }
+
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
+        prepare(folder.path(), Event::Duplicate);
+        let host = async || {
+            let (slow, report) = tokio::join!(slow_job(), nightly_report());
+            slow.and(report).unwrap();
+        };
+        for _ in 0..10 {
+            tokio::join!(locks.scope(host()), locks.scope(host()));
+            sleep(Duration::from_secs(24 * 3600)).await;
+        }
+        assert_eq!(ledger().count("finished"), 10);
+    }
 }
 
 mod takeover {

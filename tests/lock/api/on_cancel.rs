@@ -12,7 +12,7 @@ use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tracing::Instrument as _;
 
 use crate::support::{TTL, backends, expect_busy, lock_exclusive, two_processes};
@@ -113,6 +113,31 @@ async fn finish_completes_the_body_under_its_lock_and_then_releases_it() {
         wait_until_free(&backend.other_process, "order:1").await;
         assert_eq!(gateway.completed(), 1);
     }
+}
+
+#[tokio::test]
+async fn finish_keeps_an_owned_self_that_the_body_binds() {
+    struct Checkout {
+        _permit: OwnedSemaphorePermit,
+    }
+
+    impl Checkout {
+        #[redis_lock(key = "order:1", ttl = TTL, on_cancel = finish)]
+        async fn pay(self, gateway: Gateway) -> Outcome {
+            let _this = self;
+            gateway.charge().await
+        }
+    }
+
+    let (locks, gateway) = (LockManager::in_memory(), Gateway::new());
+    let checkouts = Arc::new(Semaphore::new(1));
+    let permit = Arc::clone(&checkouts).try_acquire_owned().unwrap();
+    let call = Checkout { _permit: permit }.pay(gateway.clone());
+    gateway.cancel_midway(locks.scope(call)).await;
+    assert_eq!(checkouts.available_permits(), 0);
+    gateway.accept();
+    wait_until_free(&locks, "order:1").await;
+    assert_eq!((gateway.completed(), checkouts.available_permits()), (1, 1));
 }
 
 #[tokio::test]

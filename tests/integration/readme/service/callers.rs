@@ -81,8 +81,10 @@ pub async fn run_jobs(locks: LockManager) {
 
 async fn jobs(locks: LockManager) -> anyhow::Result<()> {
     migration::migrate(&Database).await?;
-    at_most_once::nightly_report().await?;
-    takeover::nightly_report("2030-01-31").await?;
+    // Each scheduled job starts separately, so that neither delays the other.
+    let first = tokio::spawn(at_most_once::nightly_report());
+    let second = tokio::spawn(takeover::nightly_report("2030-01-31"));
+    first.await?.and(second.await?)?;
     drop(cloud_tokens::builder(Identity { user: "shop" }));
     let runtime = tokio::runtime::Handle::current();
     Ok(tokio::task::spawn_blocking(move || blocking::compact(&runtime, &locks, &Index)).await??)
