@@ -47,6 +47,12 @@ debug_bench() {
     cargo bench --profile dev "${workspace[@]}" --exclude model --bench "$@"
 }
 
+# code_block TEXT PAGE...: prints the code block that contains this text, and fails if there is none.
+code_block() {
+    awk -v text="$1" '/^```/ { if (inside && index(code, text)) printf "%s", code; inside = !inside; code = ""; next }
+        { code = code $0 "\n" }' "${@:2}" | grep .
+}
+
 # conda_install PROGRAM PACKAGE: makes a program available on the PATH, from conda-forge if it is missing.
 conda_install() {
     PATH="$PATH:$build/tools/$1/bin"

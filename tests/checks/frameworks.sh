@@ -13,8 +13,7 @@ source .ci/common.sh
 
 # block_with TEXT: prints the code block of the manual that contains this text.
 block_with() {
-    awk -v text="$1" '/^```/ { if (inside && index(code, text)) printf "%s", code; inside = !inside; code = ""; next }
-        { code = code $0 "\n" }' lock-runtime/docs/{errors,web-services}.md | grep .
+    code_block "$1" lock-runtime/docs/{errors,web-services}.md
 }
 
 # write_manifest SOURCE: writes the project's manifest, with the dependencies and features from standard input.

@@ -1,0 +1,56 @@
+//! The reader's part of each service: the names that the recipes leave open.
+//!
+//! It appends each event to the file `ledger` in the working directory.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+use std::{env, process};
+
+use anyhow::Result;
+use tokio::time::sleep;
+
+use crate::client;
+pub use crate::client::Message;
+
+fn record(event: &str, order_id: u64) -> Result<()> {
+    let line = format!("{event} {order_id} {}\n", process::id());
+    let mut ledger = File::options().append(true).open("ledger")?;
+    Ok(ledger.write_all(line.as_bytes())?)
+}
+
+/// Has no idempotency key, so only the lock prevents a second shipment.
+pub async fn ship(order_id: u64) -> Result<()> {
+    record("started", order_id)?;
+    while Path::new(&format!("stall-{order_id}")).exists() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    sleep(Duration::from_millis(300)).await;
+    record("shipped", order_id)
+}
+
+pub struct Queue(client::Queue);
+
+impl Queue {
+    pub async fn subscribe() -> Result<Self> {
+        let (url, name) = (env::var("BROKER_URL")?, env::var("QUEUE")?);
+        Ok(Self(client::Queue::subscribe(&url, &name).await?))
+    }
+
+    pub async fn receive(&mut self) -> Result<Message> {
+        record("waiting", 0)?;
+        let message = self.0.receive().await?;
+        record("received", message.order_id)?;
+        Ok(message)
+    }
+}
+
+pub struct Node;
+
+impl Node {
+    pub async fn do_one_step(&self) -> Result<()> {
+        sleep(Duration::from_secs(1)).await;
+        Ok(())
+    }
+}
