@@ -55,6 +55,11 @@ impl Kafka {
             cluster,
         }
     }
+
+    pub fn hang(&self) {
+        let hour = Duration::from_secs(3600);
+        self.cluster.broker_round_trip_time(1, hour).unwrap();
+    }
 }
 
 impl Broker for Kafka {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use broker::{Kafka, Nats, RabbitMq};
 use deployment::{Deployment, GRACE_PERIOD};
+use scenarios::hang_broker_during_a_message;
 
 macro_rules! deploy {
     ($service:literal, $broker:expr) => {
@@ -46,6 +47,14 @@ mod kafka {
     use super::*;
 
     each_order_ships_once!(deploy!("kafka", Kafka::start()));
+
+    #[tokio::test]
+    async fn hung_broker_does_not_block_the_exit() {
+        let mut shop = deploy!("kafka", Kafka::start());
+        let worker = hang_broker_during_a_message(&mut shop, Kafka::hang).await;
+        worker.terminate();
+        worker.wait(GRACE_PERIOD).await;
+    }
 
     #[tokio::test]
     async fn redelivery_without_seek_loses_orders() {
@@ -87,19 +96,24 @@ mod nats {
         shop.assert_orders_are_lost().await;
     }
 
-    /// Only this client waits for the broker to confirm an acknowledgement.
     #[tokio::test]
-    async fn hung_acknowledgement_is_reported_and_does_not_block_the_exit() {
+    async fn hung_broker_does_not_block_the_exit() {
         let mut shop = deploy!("nats", Nats::start().await);
-        shop.stall(1);
-        shop.publish([1]).await;
-        shop.add_workers(1).await;
-        let worker = shop.take_worker_of(1).await;
-        shop.broker.server.pause();
+        let worker = hang_broker_during_a_message(&mut shop, |nats| nats.server.pause()).await;
         worker.terminate();
-        shop.resume(1);
         worker.wait(GRACE_PERIOD).await;
+    }
+
+    #[tokio::test]
+    async fn worker_reports_a_hung_broker_and_continues_after_it() {
+        let mut shop = deploy!("nats", Nats::start().await);
+        let worker = hang_broker_during_a_message(&mut shop, |nats| nats.server.pause()).await;
+        shop.workers.push(worker);
         shop.wait_for_log("did not confirm").await;
+        shop.wait_for_log("cannot receive").await;
+        shop.broker.server.resume();
+        shop.publish(2..=5).await;
+        shop.assert_each_order_ships_once().await;
     }
 }
 

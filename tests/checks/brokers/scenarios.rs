@@ -1,19 +1,34 @@
 //! What happens to a deployment. Each scenario leaves workers running, and its test checks the orders.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
+use tests::process::Process;
 use tokio::time::sleep;
 
 use crate::broker::Broker;
 use crate::deployment::{Deployment, GRACE_PERIOD, wait_until};
 
+/// Publishes three copies of each order, until those of ten orders have reached different workers.
+/// Kafka can take a while to give each worker a partition.
 pub async fn duplicates(shop: &mut Deployment<impl Broker>) {
     shop.add_workers(3).await;
-    shop.publish((1..=30).flat_map(|order| [order; 3])).await;
-    wait_until("every copy arrives", async || {
-        shop.entries("received").len() >= 90
-    })
-    .await;
+    let mut contended = 0;
+    for order in 1..=200 {
+        shop.publish([order; 3]).await;
+        let copies = || {
+            shop.entries("received")
+                .into_iter()
+                .filter(|it| it.order == order)
+        };
+        wait_until("every copy arrives", async || copies().count() >= 3).await;
+        let workers: HashSet<_> = copies().map(|copy| copy.worker).collect();
+        contended += u32::from(workers.len() > 1);
+        if contended == 10 {
+            return;
+        }
+    }
+    panic!("only {contended} orders reached different workers");
 }
 
 pub async fn malformed_message(shop: &mut Deployment<impl Broker>) {
@@ -53,6 +68,20 @@ pub async fn sigterm_during_a_hung_message(shop: &mut Deployment<impl Broker>) {
     assert!(worker.wait(GRACE_PERIOD).await.success());
     shop.resume(8);
     shop.add_workers(1).await;
+}
+
+/// Returns the only worker, which is about to acknowledge order 1.
+pub async fn hang_broker_during_a_message<B: Broker>(
+    shop: &mut Deployment<B>,
+    hang: impl FnOnce(&B),
+) -> Process {
+    shop.stall(1);
+    shop.publish([1]).await;
+    shop.add_workers(1).await;
+    let worker = shop.take_worker_of(1).await;
+    hang(&shop.broker);
+    shop.resume(1);
+    worker
 }
 
 /// 12 of 30 orders arrive while Redis is down for 6 s.
