@@ -65,6 +65,8 @@ mod from_a_retained_key {
             new.scope(welcome(&mailed, user)).await.unwrap();
         }
         assert_eq!(mailed.borrow().len(), 20);
+        new.scope(welcome(&mailed, 20)).await.unwrap();
+        assert_eq!(mailed.borrow().len(), 21, "a new user gets a mail");
     }
 }
 
