@@ -25,7 +25,6 @@ macro_rules! each_order_ships_once {
             use super::*;
 
             each_order_ships_once!($shop, duplicates);
-            each_order_ships_once!($shop, failed_starts);
             each_order_ships_once!($shop, killed_worker);
             each_order_ships_once!($shop, malformed_message);
             each_order_ships_once!($shop, redis_outage);
@@ -121,6 +120,13 @@ mod rabbitmq {
     use super::*;
 
     each_order_ships_once!(deploy!("rabbitmq", RabbitMq::start().await));
+
+    #[tokio::test]
+    async fn orders_survive_failed_starts() {
+        let mut shop = deploy!("rabbitmq", RabbitMq::start().await);
+        scenarios::failed_starts(&mut shop).await;
+        shop.assert_each_order_ships_once().await;
+    }
 
     #[tokio::test]
     async fn subscribing_first_loses_orders() {
