@@ -8,6 +8,7 @@ pub mod attribute_order;
 pub mod conditional_block;
 pub mod diagnostics;
 pub mod drops;
+pub mod fragments;
 pub mod instrumented;
 pub mod key_part;
 pub mod outputs;

@@ -96,3 +96,10 @@ pub fn keeps_only_the_tail(_: TokenStream, item: TokenStream) -> TokenStream {
     function.block.stmts = Vec::from_iter(function.block.stmts.pop());
     quote!(#function).into()
 }
+
+/// Defines the constant `ARGUMENTS` beside the item, with the text of this attribute's arguments.
+#[proc_macro_attribute]
+pub fn shows_its_arguments(arguments: TokenStream, item: TokenStream) -> TokenStream {
+    let (arguments, item) = (arguments.to_string(), parse_macro_input!(item as ItemFn));
+    quote!(const ARGUMENTS: &str = #arguments; #item).into()
+}
