@@ -160,21 +160,15 @@ serve() {
     done
 }
 
-# Starts RabbitMQ, and sets AMQP_URL. The tests share it because it starts slowly, and start their other servers themselves.
+# Starts RabbitMQ, and sets AMQP_URL. The tests share it because it starts slowly. Only the restart test starts its own.
 start_rabbitmq() {
-    local amqp epmd distribution
-    read -r amqp epmd distribution < <(python3 -c 'import socket
+    local amqp distribution
+    read -r amqp ERL_EPMD_PORT distribution < <(python3 -c 'import socket
 print(*(s.getsockname()[1] for s in [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]))')
-    echo "listeners.tcp.1 = 127.0.0.1:$amqp" >"$scratch/rabbitmq.conf"
-    echo '[].' >"$scratch/plugins"
-    local isolated=(env -i -C "$scratch" "PATH=$tools/conda/bin:$PATH" "HOME=$scratch" LANG=C.UTF-8
-        ERL_EPMD_ADDRESS=127.0.0.1 "ERL_EPMD_PORT=$epmd")
+    export ERL_EPMD_PORT RABBITMQ_PROGRAMS=$tools/conda/bin RABBITMQ_SCRIPT=$sources/rabbitmq.sh
     # Erlang would otherwise start its port mapper as a daemon, which outlives the check.
-    serve "$epmd" "${isolated[@]}" epmd
-    serve "$amqp" "${isolated[@]}" ERL_AFLAGS='-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}' \
-        RABBITMQ_NODENAME=rabbit@localhost "RABBITMQ_DIST_PORT=$distribution" \
-        "RABBITMQ_CONFIG_FILE=$scratch/rabbitmq.conf" "RABBITMQ_ENABLED_PLUGINS_FILE=$scratch/plugins" \
-        "RABBITMQ_MNESIA_BASE=$scratch/data" "RABBITMQ_LOG_BASE=$scratch" rabbitmq-server
+    serve "$ERL_EPMD_PORT" env "PATH=$RABBITMQ_PROGRAMS:$PATH" ERL_EPMD_ADDRESS=127.0.0.1 epmd
+    serve "$amqp" "$RABBITMQ_SCRIPT" "$scratch" "$amqp" "$distribution"
     export AMQP_URL="amqp://127.0.0.1:$amqp/%2f"
 }
 

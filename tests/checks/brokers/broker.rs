@@ -145,7 +145,7 @@ impl Broker for Nats {
     }
 }
 
-/// A quorum queue with the default settings, on the server that `brokers.sh` has started.
+/// A quorum queue with the default settings.
 pub struct RabbitMq {
     url: String,
     queue: String,
@@ -153,8 +153,12 @@ pub struct RabbitMq {
 }
 
 impl RabbitMq {
+    /// Uses the shared server that `brokers.sh` has started.
     pub async fn start() -> Self {
-        let url = env::var("AMQP_URL").expect("brokers.sh sets AMQP_URL");
+        Self::connect(env::var("AMQP_URL").expect("brokers.sh sets AMQP_URL")).await
+    }
+
+    pub async fn connect(url: String) -> Self {
         let connection = lapin::Connection::connect(&url, Default::default()).await;
         let channel = connection.unwrap().create_channel().await.unwrap();
         channel.confirm_select(Default::default()).await.unwrap();

@@ -4,12 +4,14 @@
 
 mod broker;
 mod deployment;
+mod rabbitmq_server;
 mod scenarios;
 
 use std::time::Duration;
 
 use broker::{Kafka, Nats, RabbitMq};
 use deployment::{Deployment, GRACE_PERIOD};
+use rabbitmq_server::RabbitMqServer;
 use scenarios::hang_broker_during_a_message;
 
 macro_rules! deploy {
@@ -30,6 +32,7 @@ macro_rules! each_order_ships_once {
             each_order_ships_once!($shop, redis_outage);
             each_order_ships_once!($shop, sigterm_during_a_hung_message);
             each_order_ships_once!($shop, sigterm_during_a_message);
+            each_order_ships_once!($shop, sigterm_while_subscribing);
         }
     };
     ($shop:expr, $scenario:ident) => {
@@ -120,6 +123,32 @@ mod rabbitmq {
     use super::*;
 
     each_order_ships_once!(deploy!("rabbitmq", RabbitMq::start().await));
+
+    /// When the broker stops, one worker is shipping an order. Another exits during the outage.
+    #[tokio::test]
+    async fn workers_continue_after_a_broker_restart() {
+        let mut server = RabbitMqServer::stopped();
+        server.start().await;
+        let mut shop = deploy!("rabbitmq", RabbitMq::connect(server.url()).await);
+        shop.stall(8);
+        shop.add_workers(3).await;
+        shop.publish(1..=30).await;
+        let busy = shop.take_worker_of(8).await;
+        server.stop().await;
+        shop.resume(8);
+        shop.wait_for_log("cannot reply").await;
+        shop.wait_for_log("Connection refused").await;
+
+        let leaving = shop.workers.pop().unwrap();
+        leaving.terminate();
+        assert!(leaving.wait(GRACE_PERIOD).await.success());
+        shop.workers.push(busy);
+
+        server.start().await;
+        shop.broker = RabbitMq::connect(server.url()).await;
+        shop.publish(31..=40).await;
+        shop.assert_each_order_ships_once().await;
+    }
 
     #[tokio::test]
     async fn orders_survive_failed_starts() {

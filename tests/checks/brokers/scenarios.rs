@@ -9,6 +9,9 @@ use tokio::time::sleep;
 use crate::broker::Broker;
 use crate::deployment::{Deployment, GRACE_PERIOD, wait_until};
 
+/// Stalling this order stalls `Queue::subscribe` in `shop.rs`.
+const SUBSCRIPTION: u64 = 0;
+
 /// Publishes three copies of each order, until those of ten orders have reached different workers.
 /// Kafka can take a while to give each worker a partition.
 pub async fn duplicates(shop: &mut Deployment<impl Broker>) {
@@ -67,6 +70,22 @@ pub async fn sigterm_during_a_hung_message(shop: &mut Deployment<impl Broker>) {
     worker.terminate();
     assert!(worker.wait(GRACE_PERIOD).await.success());
     shop.resume(8);
+    shop.add_workers(1).await;
+}
+
+/// The signal arrives before `consume` starts.
+pub async fn sigterm_while_subscribing(shop: &mut Deployment<impl Broker>) {
+    shop.stall(SUBSCRIPTION);
+    shop.publish(1..=6).await;
+    let worker = shop.spawn_worker();
+    wait_until("the worker subscribes", async || {
+        !shop.entries("subscribing").is_empty()
+    })
+    .await;
+    worker.terminate();
+    shop.resume(SUBSCRIPTION);
+    assert!(worker.wait(GRACE_PERIOD).await.success());
+    assert!(shop.entries("received").is_empty());
     shop.add_workers(1).await;
 }
 

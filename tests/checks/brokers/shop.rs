@@ -20,12 +20,16 @@ fn record(event: &str, order_id: u64) -> Result<()> {
     Ok(ledger.write_all(line.as_bytes())?)
 }
 
-/// Has no idempotency key, so only the lock prevents a second shipment.
-pub async fn ship(order_id: u64) -> Result<()> {
-    record("started", order_id)?;
+async fn wait_while_stalled(order_id: u64) {
     while Path::new(&format!("stall-{order_id}")).exists() {
         sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// Has no idempotency key, so only the lock prevents a second shipment.
+pub async fn ship(order_id: u64) -> Result<()> {
+    record("started", order_id)?;
+    wait_while_stalled(order_id).await;
     sleep(Duration::from_millis(300)).await;
     record("shipped", order_id)
 }
@@ -34,6 +38,8 @@ pub struct Queue(client::Queue);
 
 impl Queue {
     pub async fn subscribe() -> Result<Self> {
+        record("subscribing", 0)?;
+        wait_while_stalled(0).await;
         let (url, name) = (env::var("BROKER_URL")?, env::var("QUEUE")?);
         Ok(Self(client::Queue::subscribe(&url, &name).await?))
     }
