@@ -70,6 +70,37 @@ mod from_a_retained_key {
     }
 }
 
+mod from_redisson {
+    use std::cell::RefCell;
+    use std::time::Duration;
+
+    use futures_util::future::join_all;
+    use lock_runtime::LockManager;
+
+    use super::*;
+
+    /// The body takes longer than the ttl, as Redisson's watchdog allows.
+    #[lock_runtime::redis_lock(key = "order:7", ttl = "30s", renew, wait = Duration::MAX)]
+    async fn sync_order(steps: &RefCell<Vec<&str>>) -> Result<(), LockError> {
+        steps.borrow_mut().push("start");
+        tokio::time::sleep(Duration::from_secs(45)).await;
+        steps.borrow_mut().push("end");
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_of_lock_all_run_one_at_a_time() {
+        let steps = RefCell::default();
+        let callers = join_all((0..8).map(|_| sync_order(&steps)));
+        for result in LockManager::in_memory().scope(callers).await {
+            result.unwrap();
+        }
+        assert_eq!(steps.take(), ["start", "end"].repeat(8));
+        let options = r#"`ttl = "30s", renew, wait = Duration::MAX`"#;
+        assert!(include_str!("../../lock-runtime/docs/migrating.md").contains(options));
+    }
+}
+
 mod from_rslock {
     use super::*;
 

@@ -5,8 +5,10 @@
 #![expect(clippy::unused_async, reason = "the recipes await their dependencies")]
 
 mod blocking;
+mod cache_invalidation;
 mod commands;
 mod consumer;
+mod declined_card;
 mod fencing;
 mod harness;
 mod jobs;
