@@ -14,7 +14,7 @@ macro_rules! assert_tripled {
     ($e:expr, $right:literal) => {{
         #[redis_lock(key = "order", ttl = "30s")]
         async fn after_inner_attribute() -> Outcome<usize> {
-            #![allow(unused_mut)]
+            #![allow(unused_mut, reason = "stands for any inner attribute")]
             let value = $e * 3;
             Ok(value)
         }

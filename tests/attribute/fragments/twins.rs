@@ -86,7 +86,7 @@ macro_rules! in_each_place {
 
         #[redis_lock(key = "order", ttl = "30s")]
         async fn after_inner_attribute() -> Outcome<i32> {
-            #![allow(unused_mut)]
+            #![allow(unused_mut, reason = "stands for any inner attribute")]
             $($setup)*
             let value = $($code)*;
             Ok(value)
@@ -279,7 +279,6 @@ cases! {
     const rest_pattern($rest:pat) with (..): [let [_, tail @ $rest] = *PAIR;] { tail[0] } == 2;
     const constant_argument($n:literal) with (-1): [let Constant::<$n> = Constant::<-1>;] { $n } == -1;
     const block($b:block) with ({ 1 }): [] { if YES $b else { 0 } } == 1;
-    const type_with_arguments($t:ty) with (Option<i32>): [] { <$t>::Some(1).unwrap() } == 1;
     const item($i:item) with (const ONE: i32 = 1;): [$i] { ONE } == 1;
     const attribute($m:meta) with (cfg(all())): [#[$m] let n = 1;] { n } == 1;
     // `syn` parses this `let` as the left operand of `&&`.

@@ -1,5 +1,3 @@
-#![allow(unused)]
-
 use lock_runtime::{LockError, redis_lock};
 
 #[redis_lock(key = id.pow(2 + ), ttl = "30s")]
