@@ -415,6 +415,23 @@ impl RedisServer {
         keys
     }
 
+    /// Returns a numeric field of `INFO`.
+    ///
+    /// # Panics
+    ///
+    /// If the server reports no such number.
+    pub async fn info_number(&self, name: &str) -> usize {
+        let info: String = self.call(&["INFO"]).await;
+        info.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok())
+            .unwrap_or_else(|| panic!("INFO has no number {name}"))
+    }
+
+    /// Returns the number of keys in the table of `CLIENT TRACKING`.
+    pub async fn tracked_keys(&self) -> usize {
+        self.info_number("tracking_total_keys").await
+    }
+
     /// Deletes all keys with `FLUSHALL`.
     pub async fn flush(&self) {
         self.call::<()>(&["FLUSHALL"]).await;

@@ -5,3 +5,4 @@ mod exclusion;
 mod full_lease;
 mod ownership;
 mod stress;
+mod tracking_table;

@@ -29,8 +29,7 @@ async fn waiter_wakes_when_the_blocking_key_is_released() {
                 let waiter = tokio::spawn(mode(locks.lock_all(KEYS, TTL)).wait(TTL).acquire());
                 // `MONITOR` would not show `CLIENT TRACKING` on Redis 6.2.
                 eventually("the waiter watches its keys", PATIENCE, async || {
-                    let stats: String = server.call(&["INFO", "stats"]).await;
-                    !stats.contains("tracking_total_keys:0")
+                    server.tracked_keys().await > 0
                 })
                 .await;
                 held.release().await;

@@ -140,6 +140,7 @@ async fn background_release_reports_its_reply() {
     );
     let release = BackgroundReleases::default().begin(
         &connection,
+        "lock:a".into(),
         Box::new(move |outcome| report.send(outcome).unwrap()),
     );
     connection

@@ -289,6 +289,7 @@ async fn background_release_is_overdue_well_before_the_timeout() {
     let (sender, mut outcomes) = unbounded_channel();
     let release = backend.releases.begin(
         &unused_connection(),
+        "lock:a".into(),
         Box::new(move |outcome| sender.send(outcome).unwrap()),
     );
     release.0.on_sent();
