@@ -25,7 +25,7 @@ declare -A conda_packages=(
 )
 all="redis-6.2 redis-7.0 redis-7.4 redis-8.8 valkey-9.0 valkey-9.1 kvrocks"
 # These tests cover every command that the runtime sends, its replies and the ACL rules.
-fast=(conformance wire own_reply wait_queue native_release acl harness:: tables::)
+fast=(conformance wire own_reply wait_queue native_release tracking_table cut_characters acl harness:: tables::)
 
 names="" words=() at_once=1 tests=(tests/run.sh --exclude model --test lock --test integration --test lua)
 while [ $# -gt 0 ]; do

@@ -5,7 +5,8 @@ use redis::{Parser, Value};
 use crate::resp_decoder::Decoder;
 
 /// Fuzzes the decoder. Its values must be those that the `redis` crate reads from the same bytes,
-/// and must not depend on how the bytes are split into reads.
+/// and must not depend on how the bytes are split into reads. Only an error that is not UTF-8 may
+/// differ, because that crate rejects it.
 ///
 /// A line feed in the input stands for the protocol's line break.
 pub fn decoder(data: &[u8]) {
@@ -20,8 +21,15 @@ pub fn decoder(data: &[u8]) {
     let mut parser = Parser::new();
     let mut input = &bytes[..];
     for value in values {
-        let expected = parser.parse_value(&mut input).unwrap();
-        assert_eq!(format!("{value:?}"), format!("{expected:?}"));
+        let value = format!("{value:?}");
+        match parser.parse_value(&mut input) {
+            Ok(expected) => assert_eq!(value, format!("{expected:?}")),
+            Err(error) => {
+                assert!(error.to_string().contains("utf-8"), "{error}");
+                assert!(value.contains(char::REPLACEMENT_CHARACTER), "{value}");
+                return;
+            }
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod acl;
 pub(crate) mod credential_refresh;
+mod cut_characters;
 pub(crate) mod line_breaks;
 mod many_waiters;
 pub(crate) mod own_reply;
