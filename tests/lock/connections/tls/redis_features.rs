@@ -10,6 +10,10 @@ fn is_enabled(feature: &str) -> bool {
     env::var("TLS_FEATURES").is_ok_and(|set| set.split(',').any(|name| name == feature))
 }
 
+fn uses_rustls() -> bool {
+    !is_enabled("tls-native") || is_enabled("redis/tokio-rustls-comp")
+}
+
 /// Converts a P-256 key from PKCS#8 to the format that `openssl ecparam -genkey` writes.
 fn to_sec1(key: &str) -> String {
     const PKCS8_HEADER_LEN: usize = 29;
@@ -29,10 +33,32 @@ async fn client_key_must_be_pkcs8_only_without_rustls() {
     ] {
         let tls = certificates(&authority).client_pem(client.pem.as_str(), key);
         let connected = patient().tls(tls).connect(&server.url()).await;
-        if is_enabled("tls-native") && !is_enabled("redis/tokio-rustls-comp") {
-            assert_mentions(&connected.unwrap_err(), &["must be PKCS#8"]);
-        } else {
+        if uses_rustls() {
             lock_and_release(&connected.unwrap(), "a").await;
+        } else {
+            assert_mentions(&connected.unwrap_err(), &["must be PKCS#8"]);
+        }
+    }
+}
+
+/// OpenSSL 3.0's `x509 -req` has made this certificate. rustls rejects its version before it compares
+/// the key, so the test needs no matching one. Native TLS accepts that version (guarantee 4).
+#[tokio::test]
+async fn error_names_an_unusable_client_certificate() {
+    let authority = Authority::new();
+    let server = TlsServer::start(&authority, &NAMES, false).await;
+    let [client, other] = [(); 2].map(|()| authority.certificate(&["client"]));
+    for (certificate, cause) in [
+        (include_str!("version_1_client.pem"), "CertVersion"),
+        (&other.pem, "KeyMismatch"),
+    ] {
+        let tls = certificates(&authority).client_pem(certificate, client.key.as_str());
+        let error = patient().tls(tls).connect(&server.url()).await.unwrap_err();
+        if uses_rustls() {
+            assert_mentions(&error, &["the client certificate"]);
+            assert_mentions(&error, &[cause]);
+        } else {
+            assert_mentions(&error, &["key values mismatch"]);
         }
     }
 }
