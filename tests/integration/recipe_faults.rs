@@ -13,6 +13,7 @@ mod fencing;
 mod harness;
 mod jobs;
 mod ledger;
+mod message_loop;
 mod requests;
 mod retry;
 mod sessions;
