@@ -3,6 +3,7 @@
 //! Redis remembers each key that a connection with `CLIENT TRACKING` reads, until that key is
 //! written. An absent key may never be written, so each case here has keys of its own.
 
+mod blocked_runtime;
 mod inspection;
 mod scene;
 
@@ -98,6 +99,12 @@ async fn calls_for_lost_leases_leave_no_entry() {
         .await;
         on.each_mode("drop", async |scene| drop(scene.hold_and_delete().await))
             .await;
+        on.each_mode("release after a reader has the key", async |scene| {
+            let guard = scene.hold_and_delete().await;
+            let _token = scene.read_elsewhere().await.detach();
+            assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
+        })
+        .await;
         on.each_mode("hand-off", async |scene| {
             let guard = scene.hold_and_delete().await;
             let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire());
@@ -146,22 +153,6 @@ async fn cancelled_calls_leave_no_entry() {
         on.each_mode("release", async |scene| {
             let release = scene.hold().await.release();
             assert!(drop_after(release, 1).await.is_pending());
-        })
-        .await;
-    }
-}
-
-/// The background thread then sends a copy of the release, so the original finds no key.
-#[tokio::test]
-async fn guard_that_is_dropped_before_its_thread_blocks_leaves_no_entry() {
-    for on in Deployment::all().await {
-        if on.is_quorum() {
-            // Only the background thread releases a dropped guard.
-            continue;
-        }
-        on.each_mode("drop", async |scene| {
-            drop(scene.hold().await);
-            scene.block_until_released();
         })
         .await;
     }

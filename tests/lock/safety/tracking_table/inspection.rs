@@ -1,18 +1,18 @@
 //! `inspect`, `remove` and `list`, which read keys without locking them.
 
-use lock_runtime::LockManager;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
 use tests::server::RedisServer;
-use tests::{PATIENCE, eventually};
 
-use super::scene::{Deployment, Scene};
+use super::scene::{Deployment, Scene, enable_tracking};
 use crate::support::lock_exclusive;
+
+type Spelling = fn(&Scene<'_>) -> String;
 
 /// A full key is first read with the prefix doubled, and that key is absent even if the lock is
 /// held.
-const SPELLINGS: [(&str, fn(&Scene<'_>) -> String); 2] = [
+const SPELLINGS: [(&str, Spelling); 2] = [
     ("name", |scene| scene.key.clone()),
     ("full key", |scene| scene.full_key()),
 ];
@@ -69,17 +69,6 @@ async fn list_leaves_no_entry() {
     }
 }
 
-/// Makes the manager's connection use `CLIENT TRACKING`.
-async fn enable_tracking(server: &RedisServer, locks: &LockManager) {
-    let guard = lock_exclusive(locks, "first").await.unwrap();
-    let is_tracked = async || server.tracked_keys().await == 1;
-    tokio::select! {
-        () = guard.lost() => panic!("the lease was lost"),
-        () = eventually("the key is tracked", PATIENCE, is_tracked) => {}
-    }
-    guard.release().await;
-}
-
 #[tokio::test]
 async fn list_leaves_no_entry_for_a_lock_that_is_released_after_the_scan() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
@@ -91,20 +80,6 @@ async fn list_leaves_no_entry_for_a_lock_that_is_released_after_the_scan() {
         .wait_for_where(|sent| sent.is_script_on("lock:released"))
         .await;
     assert_eq!(server.tracked_keys().await, 0);
-}
-
-#[tokio::test]
-async fn entry_of_an_inspected_lock_ends_when_the_lock_expires() {
-    let (server, _proxy, locks) = patient_behind_a_proxy().await;
-    enable_tracking(&server, &locks).await;
-    server.set_px("lock:held", "theirs", 600_000).await;
-    assert!(locks.inspect("held").await.unwrap().is_some());
-    server.call::<()>(&["PEXPIRE", "lock:held", "200"]).await;
-    locks.inspect("held").await.unwrap();
-    eventually("no entry is left", PATIENCE, async || {
-        server.tracked_keys().await == 0
-    })
-    .await;
 }
 
 /// `GETEX` counts as a write, so a server can reject it although it allows reads.

@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::pin::pin;
-use std::thread;
 
 use lock_runtime::{LockGuard, LockManager, LockRequest};
 use tests::cluster::ClusterSet;
@@ -12,7 +11,7 @@ use tests::quorum::QuorumSet;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-use crate::support::{TTL, lock_exclusive};
+use crate::support::{TTL, lock_exclusive, lock_shared};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mode {
@@ -66,7 +65,7 @@ impl Deployment {
         all
     }
 
-    pub(super) fn is_quorum(&self) -> bool {
+    fn is_quorum(&self) -> bool {
         matches!(self.servers, Servers::Quorum(_))
     }
 
@@ -162,6 +161,17 @@ impl Deployment {
     }
 }
 
+/// Makes a manager's connection to a single server use `CLIENT TRACKING`.
+pub(super) async fn enable_tracking(server: &RedisServer, locks: &LockManager) {
+    let guard = lock_exclusive(locks, "first").await.unwrap();
+    let is_tracked = async || server.tracked_keys().await == 1;
+    tokio::select! {
+        () = guard.lost() => panic!("the lease was lost"),
+        () = eventually("the key is tracked", PATIENCE, is_tracked) => {}
+    }
+    guard.release().await;
+}
+
 /// The manager and the unused key of one case.
 pub(super) struct Scene<'a> {
     deployment: &'a Deployment,
@@ -184,9 +194,12 @@ impl Scene<'_> {
             }
         } else {
             assert!(poll_once(pin!(guard.lost())).is_pending());
-            self.locks.inspect(&name).await.unwrap();
-            self.wait_until_watched().await;
         }
+        eventually("each server tracks the key", PATIENCE, async || {
+            self.locks.inspect(&name).await.unwrap();
+            self.deployment.tracked_keys().await == self.deployment.copies()
+        })
+        .await;
         guard.release().await;
         eventually("the table is empty", PATIENCE, async || {
             self.deployment.tracked_keys().await == 0
@@ -230,38 +243,23 @@ impl Scene<'_> {
         self.stored(guard.await.unwrap()).await
     }
 
+    /// Acquires the key as a reader in another process, which makes it a sorted set.
+    pub(super) async fn read_elsewhere(&self) -> LockGuard {
+        let guard = lock_shared(&self.deployment.other_process, &self.key);
+        self.stored(guard.await.unwrap()).await
+    }
+
     pub(super) async fn hold_and_delete(&self) -> LockGuard {
         let guard = self.hold().await;
         self.deployment.delete(&self.full_key()).await;
         guard
     }
 
+    /// Waits for one server, because a quorum does not wait for its slowest.
     pub(super) async fn wait_until_watched(&self) {
         eventually("the key is tracked", PATIENCE, async || {
-            let mut watching = 0;
-            for server in self.deployment.servers() {
-                watching += usize::from(server.tracked_keys().await > 0);
-            }
-            watching == self.deployment.copies()
+            self.deployment.tracked_keys().await > 0
         })
         .await;
-    }
-
-    /// Blocks this runtime until another thread has released the key.
-    pub(super) fn block_until_released(&self) {
-        let (servers, key) = (self.deployment.servers(), self.full_key());
-        let is_released = async || {
-            let mut keys = Vec::new();
-            for server in servers {
-                keys.extend(server.keys(&key).await);
-            }
-            keys.is_empty()
-        };
-        thread::scope(|scope| {
-            scope.spawn(|| {
-                let runtime = tokio::runtime::Runtime::new().unwrap();
-                runtime.block_on(eventually("the key is released", PATIENCE, is_released));
-            });
-        });
     }
 }
