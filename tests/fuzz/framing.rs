@@ -21,12 +21,12 @@ pub fn decoder(data: &[u8]) {
     let mut parser = Parser::new();
     let mut input = &bytes[..];
     for value in values {
-        let value = format!("{value:?}");
         match parser.parse_value(&mut input) {
-            Ok(expected) => assert_eq!(value, format!("{expected:?}")),
+            Ok(expected) => assert_eq!(format!("{value:?}"), format!("{expected:?}")),
             Err(error) => {
                 assert!(error.to_string().contains("utf-8"), "{error}");
-                assert!(value.contains(char::REPLACEMENT_CHARACTER), "{value}");
+                let is_cut = |line: &&[u8]| line.starts_with(b"-") && str::from_utf8(line).is_err();
+                assert!(lines.iter().any(is_cut), "{value:?}");
                 return;
             }
         }
