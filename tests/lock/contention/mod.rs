@@ -1,8 +1,10 @@
 //! Callers that compete for a key: the local queue, the wait queue, hand-offs and fairness.
+//! Also the effect of calls that are not polled.
 
 mod bystanders;
 pub(crate) mod fairness;
 mod free_keys;
 mod handoff;
+mod unpolled_calls;
 mod wait_queue;
 mod waiting;

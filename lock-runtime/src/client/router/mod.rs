@@ -1,6 +1,7 @@
 //! Routers: which server gets a request, and where to retry it after an error reply.
 
 pub(crate) mod cluster;
+mod connect_permit;
 mod epochs;
 pub(crate) mod node;
 pub(crate) mod sentinel;
