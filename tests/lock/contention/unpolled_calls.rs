@@ -3,6 +3,7 @@
 //! Such a call is *parked*: a stream or `select!` keeps it alive without polling it. Its effect on
 //! its own key is tested in `waiting`.
 
+mod backlog;
 mod reconnect;
 mod tracking;
 
