@@ -4,6 +4,7 @@
 //! its own key is tested in `waiting`.
 
 mod backlog;
+mod overdue;
 mod reconnect;
 mod tracking;
 

@@ -92,6 +92,21 @@ async fn slow_and_replicated_connections_count_as_silent_later() {
     assert_eq!(patience(&plain), 9);
 }
 
+/// Guarantee 13: a stalled server gets no new work, even if its only request was sent late.
+#[tokio::test]
+async fn request_sent_after_its_deadline_is_overdue_one_timeout_later() {
+    let timeout = Duration::from_secs(60);
+    let connection = connection(None).await;
+    let is_behind = || connection.health().unwrap().is_behind(Priority::Normal);
+    tokio::time::pause();
+    let unanswered = connection.send_unlogged(command(&["SAY", ""]), Instant::now(), timeout);
+    assert!(unanswered.now_or_never().is_none());
+    tokio::time::sleep(timeout * 99 / 100).await;
+    assert!(!is_behind());
+    tokio::time::sleep(timeout * 2 / 100).await;
+    assert!(is_behind());
+}
+
 #[tokio::test]
 async fn tasks_end_with_their_connection() {
     let connection = connection(None).await;
