@@ -5,6 +5,7 @@
 
 mod backlog;
 mod overdue;
+mod quorum;
 mod reconnect;
 mod tracking;
 

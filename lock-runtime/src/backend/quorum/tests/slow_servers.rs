@@ -21,6 +21,27 @@ async fn suspected_server_gets_one_request_at_a_time() {
     }
 }
 
+/// A trial that is no longer polled lapses. Dropping it later does not end the next trial.
+#[tokio::test(start_paused = true)]
+async fn unpolled_trial_lapses_after_two_response_timeouts() {
+    let (servers, quorum, target) = scene("ccc");
+    delay(&servers, &[1_000, 0, 1]);
+    suspect(&quorum, 0).await;
+    let sent = InDoubt::default();
+    let gets_request = async || {
+        assert!(quorum.extend(&target, TTL, &sent).await.unwrap());
+        servers[0].new_requests() > 0
+    };
+    let mut parked = quorum.extend(&target, TTL, &sent);
+    assert!(parked.as_mut().now_or_never().is_none());
+    assert_eq!(servers[0].new_requests(), 1);
+    sleep(RESPONSE_TIMEOUT * 2).await;
+    assert!(!gets_request().await);
+    assert!(gets_request().await);
+    drop(parked);
+    assert!(!gets_request().await);
+}
+
 #[tokio::test(start_paused = true)]
 async fn suspected_servers_are_awaited_if_a_majority_needs_them() {
     let (servers, quorum, target) = scene("---");
