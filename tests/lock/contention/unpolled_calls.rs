@@ -6,6 +6,7 @@
 mod backlog;
 mod overdue;
 mod quorum;
+mod random;
 mod reconnect;
 mod tracking;
 
