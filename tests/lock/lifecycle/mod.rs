@@ -1,6 +1,7 @@
 //! The life of one lock: renewal, loss, release, cancellation and background work.
 
 mod background;
+mod busy_body;
 mod cancelling;
 // The adjustable clock needs `LD_PRELOAD`.
 #[cfg(target_os = "linux")]
