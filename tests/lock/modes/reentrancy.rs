@@ -1,6 +1,7 @@
 //! Re-entrancy: a nested call for a key that its caller holds re-enters the lease, or fails
 //! immediately.
 
+mod causes;
 mod concurrent_nested_calls;
 mod executors;
 mod nesting;

@@ -16,6 +16,7 @@ use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 
+use super::fault::ReentryFault;
 use crate::lock::lease::LeaseRef;
 use crate::util::mutex::lock;
 
@@ -45,13 +46,13 @@ struct JoinState {
 impl JoinLock {
     /// Takes the lock. Waiters that are being polled get it in order of arrival.
     ///
-    /// Returns `None` if the lock was abandoned, if the lease is lost first, or if the holder is
-    /// not polled even after it was woken. Detecting that takes between 1 and 1.5 ttls.
+    /// Fails if the lock was abandoned, if the lease is lost first, or if the holder is not polled
+    /// even after it was woken. Detecting that takes between 1 and 1.5 ttls.
     pub(super) async fn lock(
         self: Arc<Self>,
         lease: &LeaseRef,
         parent: Option<Arc<JoinPermit>>,
-    ) -> Option<JoinPermit> {
+    ) -> Result<JoinPermit, ReentryFault> {
         let waiter = JoinWaiter::new(&self);
         let mut polls = self.polls.load(Ordering::Acquire);
         let mut woke_holder = false;
@@ -65,8 +66,11 @@ impl JoinLock {
             let timed_out = matches!(select(unlocked, timeout).await, Either::Right(_));
             let polls_before = std::mem::replace(&mut polls, self.polls.load(Ordering::Acquire));
             let is_idle = timed_out && polls == polls_before;
-            if timed_out && lease.is_lost() || is_idle && woke_holder {
-                return None;
+            if timed_out && lease.is_lost() {
+                return Err(ReentryFault::Lost);
+            }
+            if is_idle && woke_holder {
+                return Err(ReentryFault::NotPolled);
             }
             // An idle holder may just be waiting for I/O. In that case, waking it causes a poll.
             if is_idle {
@@ -78,9 +82,12 @@ impl JoinLock {
         if let Some(parent) = &parent {
             lock(&parent.lock.state).nested = Arc::downgrade(&self);
         }
-        let is_abandoned = lock(&self.state).is_abandoned;
-        // Dropping the permit wakes the other waiters.
-        Some(JoinPermit { lock: self, parent }).filter(|_| !is_abandoned)
+        let permit = JoinPermit { lock: self, parent };
+        if lock(&permit.lock.state).is_abandoned {
+            // Dropping the permit wakes the other waiters.
+            return Err(ReentryFault::Abandoned);
+        }
+        Ok(permit)
     }
 
     /// Wakes the holder and each body nested in it, because any of them may have outlived the others.

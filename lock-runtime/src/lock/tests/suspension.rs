@@ -20,7 +20,7 @@ use crate::backend::{
     Released, StoreFuture,
 };
 use crate::lock::guard::LockGuard;
-use crate::lock::reentrancy::can_join;
+use crate::lock::reentrancy::check_join;
 use crate::types::call_site::CallSite;
 use crate::types::error::{LockError, LockErrorKind, StoreErrorKind};
 use crate::types::key::Key;
@@ -185,9 +185,10 @@ async fn a_lease_expires_while_the_machine_is_suspended() {
         "{left:?}"
     );
     let nested = Request::new((***guard.lease()).clone(), LockOptions::default());
-    assert!(can_join(guard.lease(), &nested));
+    assert!(check_join(guard.lease(), &nested).is_ok());
     fixture.suspend(60);
-    assert!(guard.is_lost() && guard.remaining().is_zero() && !can_join(guard.lease(), &nested));
+    assert!(guard.is_lost() && guard.remaining().is_zero());
+    assert!(check_join(guard.lease(), &nested).is_err());
     let error = guard.extend(TTL).await.unwrap_err();
     let Some(held) = error.held() else {
         panic!("{error}")

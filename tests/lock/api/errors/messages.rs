@@ -328,7 +328,7 @@ async fn reentering_a_lost_lease_fails_with_reentrant_instead_of_busy() {
     assert!(!error.is_busy() && !error.is_unavailable());
     assert_eq!(
         message_after_lock_name(&error),
-        "is already held by the caller and cannot be re-entered"
+        "is already held by the caller and cannot be re-entered: the caller's lease is lost"
     );
 }
 
