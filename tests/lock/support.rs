@@ -1,10 +1,11 @@
 //! Helpers that the tests of several lock kinds share.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager};
 use tests::managers::{patient, patient_behind_a_proxy};
-use tests::proxy::Proxy;
+use tests::proxy::{Command, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, clock};
 
@@ -93,7 +94,7 @@ pub(crate) async fn without_long_timers<F: Future>(future: F) -> F::Output {
     const MILLISECONDS: u32 = 150;
 
     // While a blocking task runs, tokio does not advance a paused clock by itself.
-    let (_keep_blocking, blocked) = std::sync::mpsc::channel::<()>();
+    let (_keep_blocking, blocked) = mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || blocked.recv());
     tokio::time::pause();
     let advance_slowly = async {
@@ -109,4 +110,23 @@ pub(crate) async fn without_long_timers<F: Future>(future: F) -> F::Output {
     };
     tokio::time::resume();
     output
+}
+
+/// Stops tokio's clock until the result is dropped, except for calls of `advance`. No timeout can
+/// then elapse because the machine is busy. The clock runs again after a long time, so that a call
+/// that hangs fails its test.
+pub(crate) fn freeze_clock() -> mpsc::Sender<()> {
+    tokio::time::pause();
+    // A running blocking task stops tokio from skipping ahead to the next timer.
+    let (frozen, thawed) = mpsc::channel();
+    tokio::task::spawn_blocking(move || thawed.recv_timeout(PATIENCE * 6));
+    frozen
+}
+
+pub(crate) fn is_tracking(command: &Command) -> bool {
+    command.to_string() == "CLIENT TRACKING ON"
+}
+
+pub(crate) fn tracking_requests(proxy: &Proxy) -> usize {
+    proxy.commands().into_iter().filter(is_tracking).count()
 }

@@ -11,14 +11,14 @@ mod reconnect;
 mod tracking;
 
 use std::ops::Range;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use lock_runtime::{LockError, LockGuard, LockManager};
-use tests::PATIENCE;
 use tokio::task::JoinHandle;
+
+use crate::support::freeze_clock;
 
 const TTL: Duration = Duration::from_secs(120);
 
@@ -36,15 +36,4 @@ fn batch(locks: &LockManager, ids: Range<usize>, wait: Duration) -> BoxStream<'s
 
 fn spawn_call(locks: &LockManager, key: &str, wait: Duration) -> JoinHandle<Acquired> {
     tokio::spawn(locks.lock(key, TTL).wait(wait).acquire())
-}
-
-/// Stops tokio's clock until the result is dropped, except for calls of `advance`. No timeout can
-/// then elapse because the machine is busy. The clock runs again after a long time, so that a call
-/// that hangs fails its test.
-fn freeze_clock() -> mpsc::Sender<()> {
-    tokio::time::pause();
-    // A running blocking task stops tokio from skipping ahead to the next timer.
-    let (frozen, thawed) = mpsc::channel();
-    tokio::task::spawn_blocking(move || thawed.recv_timeout(PATIENCE * 6));
-    frozen
 }

@@ -11,6 +11,7 @@
 //! | An error reply that the manager retries, such as `LOADING` | `temporary_errors` |
 //! | A connection that the server closes as soon as it is opened | `turned_away` |
 //! | One reply that arrives after the response timeout | `late_replies` |
+//! | The first waiter or `lost()` on a connection with slow replies | `slow_link` |
 //! | The load that the library puts on a slow server | `slow_server` |
 //! | Cleanups behind a proxy that replies with errors | `proxy_errors` |
 //! | Retries behind a proxy that times out before the manager | `proxy_timeouts` |
@@ -21,6 +22,7 @@ mod proxy_errors;
 mod proxy_timeouts;
 mod recovery;
 mod server_conditions;
+mod slow_link;
 mod slow_server;
 mod temporary_errors;
 mod turned_away;

@@ -12,7 +12,8 @@ mod notifications_rejected;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
-use tests::proxy::Command;
+
+use crate::support::is_tracking;
 
 const TTL: Duration = Duration::from_secs(60);
 const KEY: &str = "lock:order:1";
@@ -38,12 +39,4 @@ async fn drop_outside_runtime(guard: LockGuard) {
         .await
         .unwrap()
         .unwrap();
-}
-
-fn is_tracking(command: &Command) -> bool {
-    command.is("CLIENT")
-        && command
-            .words()
-            .get(1)
-            .is_some_and(|word| word.eq_ignore_ascii_case("TRACKING"))
 }

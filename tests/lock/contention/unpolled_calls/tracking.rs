@@ -7,19 +7,12 @@ use futures_util::{StreamExt as _, stream};
 use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
-use tests::proxy::{Command, Fault, Flow, Proxy};
+use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually};
 
 use super::{TTL, freeze_clock, spawn_call};
-
-fn is_tracking(command: &Command) -> bool {
-    command.to_string() == "CLIENT TRACKING ON"
-}
-
-fn tracking_requests(proxy: &Proxy) -> usize {
-    proxy.commands().into_iter().filter(is_tracking).count()
-}
+use crate::support::{is_tracking, tracking_requests};
 
 /// Polls a future until it has sent `CLIENT TRACKING`, and holds the reply.
 async fn park_before_reply(proxy: &Proxy, future: Pin<&mut impl Future>) {
