@@ -6,6 +6,7 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
 use tests::managers::patient;
 use tests::monitor::Monitor;
+use tests::process::one_at_a_time;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
@@ -238,4 +239,35 @@ async fn non_waiting_reader_gets_busy_immediately_while_another_reader_waits() {
     .await;
     server.del("lock:doc").await;
     drop(waiter.await.unwrap().unwrap());
+}
+
+/// Guarantee 4: no writer holds the lock or waits for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn readers_are_not_rejected_beside_a_writer_that_only_tries() {
+    let _busy = one_at_a_time().await;
+    let server = RedisServer::start().await;
+    let on_redis = patient().connect(&server.url()).await.unwrap();
+    for manager in [on_redis, patient().build_in_memory()] {
+        let holder = manager.lock("prices", TTL * 10).shared().await.unwrap();
+        let locks = manager.clone();
+        let writer = tokio::spawn(async move {
+            loop {
+                expect_busy(lock_exclusive(&locks, "prices").await);
+            }
+        });
+        let readers = [(); 3].map(|()| {
+            let locks = manager.clone();
+            tokio::spawn(async move {
+                for _ in 0..2_000 {
+                    lock_shared(&locks, "prices").await.unwrap().release().await;
+                }
+            })
+        });
+        for reader in readers {
+            reader.await.unwrap();
+        }
+        writer.abort();
+        assert!(writer.await.unwrap_err().is_cancelled());
+        holder.release().await;
+    }
 }

@@ -163,6 +163,24 @@ fn a_try_only_caller_shares_the_rejection_of_a_leaving_head_only_if_it_applies_t
     assert_eq!(woken(&key.release(reader)), [writer.id]);
 }
 
+/// Guarantee 4: on another thread, a caller can arrive between the head's reply and its departure.
+#[test]
+fn a_try_only_caller_that_arrives_while_a_rejected_head_leaves_sends_its_own_request() {
+    for mode in [Mode::Shared, Mode::Permits(2), Mode::Exclusive] {
+        for has_waited in [false, true] {
+            let mut key = Key::new();
+            let head = key.head(if has_waited { waiting() } else { try_only() });
+            if has_waited {
+                key.queue.on_held(head, None, true, key.now).notify();
+            }
+            key.queue.on_held(head, None, false, key.now).notify();
+            let caller = key.waiter(Caller { mode, ..try_only() });
+            assert_eq!(woken(&key.release(head)), [caller.id]);
+            key.admitted(&caller);
+        }
+    }
+}
+
 /// Guarantee 5: a try-only caller does not wait for the head's sleep.
 #[test]
 fn a_try_only_caller_is_rejected_when_the_head_starts_to_sleep() {
