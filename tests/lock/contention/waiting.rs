@@ -10,6 +10,7 @@ mod locking_subscriber;
 mod polling;
 mod rejected_requests;
 pub(crate) mod slow_clock;
+mod slow_logger;
 mod unpolled_head;
 mod unpolled_waiter;
 mod wait_option;
