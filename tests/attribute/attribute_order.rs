@@ -99,17 +99,20 @@ fn only_a_name_that_suggests_a_transaction_causes_a_warning() {
 
 /// Guarantee 1: if the attributes were reordered, `transactional` would discard the lock.
 #[test]
-#[expect(deprecated, reason = "the transaction must warn")]
 fn function_with_the_warning_keeps_its_lock() {
     async fn in_transaction<T>(body: impl Future<Output = T>) -> T {
         body.await
     }
 
-    #[redis_lock(key = "stock", ttl = "30s")]
-    #[transactional]
-    async fn sell() -> Result<u8, LockError> {
-        Ok(7)
-    }
+    #[expect(deprecated, reason = "the transaction must warn")]
+    let sell = {
+        #[redis_lock(key = "stock", ttl = "30s")]
+        #[transactional]
+        async fn sell() -> Result<u8, LockError> {
+            Ok(7)
+        }
+        sell
+    };
 
     assert_eq!(run(sell()).unwrap(), 7);
     assert!(run_while_held("stock", sell()).unwrap_err().is_busy());

@@ -8,7 +8,7 @@ use tests::server::RedisServer;
 const KEY: &str = "lock:order:7";
 const TTL: std::time::Duration = std::time::Duration::from_secs(60);
 
-#[expect(
+#[allow(
     clippy::unused_async,
     reason = "the example's `copy_to_warehouse` is a placeholder"
 )]

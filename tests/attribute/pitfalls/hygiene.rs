@@ -347,7 +347,7 @@ mod pitfall_33_raw_identifiers {
 mod pitfall_41_methods_of_every_type {
     use super::*;
 
-    #[expect(dead_code, reason = "simulates a trait from another crate")]
+    #[allow(dead_code, reason = "simulates a trait from another crate")]
     trait RunQuery: Sized {
         fn first(self, _connection: &mut u8) {}
         fn run(self) {}

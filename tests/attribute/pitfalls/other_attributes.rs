@@ -133,9 +133,11 @@ mod pitfall_34_attributes_and_visibility {
         }
     }
 
-    #[expect(unused_must_use, reason = "both functions are `#[must_use]`")]
+    /// Both calls are awaited, because an unused future warns even without `#[must_use]`.
     async fn unused() {
-        f(1);
+        #[expect(unused_must_use, reason = "`#[must_use]` is above the lock")]
+        f(1).await;
+        #[expect(unused_must_use, reason = "`#[must_use]` is below the lock")]
         inner::f(1).await;
     }
 
