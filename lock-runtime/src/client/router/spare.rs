@@ -117,7 +117,8 @@ impl SpareBudget {
             return Err(next_at);
         }
         if let Some(open_until) = state.open_until.filter(|at| now < *at) {
-            // That attempt may end sooner.
+            // The attempt in progress may end before `open_until`, and its end wakes no task. So
+            // check again after the shortest interval.
             return Err(open_until.min(now + FIRST_INTERVAL / 2));
         }
         let interval = state.intervals.next(urgency);
