@@ -170,6 +170,7 @@ fn last_attempt_of_a_later_waiter_ends_within_one_timeout() {
             sleep(wait).await;
             scene.call("SCRIPT", &["FLUSH"]);
         });
-        result.expect("the call ends in time").unwrap_err();
+        let error = result.expect("the call ends in time").unwrap_err();
+        assert!(error.is_unavailable(), "{error}");
     });
 }

@@ -146,7 +146,7 @@ async fn caller_is_served_while_a_timeout_is_logged() {
 async fn caller_is_served_while_a_background_release_is_logged() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
     proxy.every_where(|command| command.is_script_on(KEY), Fault::HoldRequest);
-    let holder = LoggedCall::start("released", &locks, async |locks| {
+    let mut holder = LoggedCall::start("released", &locks, async |locks| {
         drop(take(locks).await.unwrap());
         // Writes the release, and keeps the runtime driven for its reply.
         let other = locks.lock("order:2", TTL).acquire().await;
@@ -160,6 +160,7 @@ async fn caller_is_served_while_a_background_release_is_logged() {
     // Replies arrive in order, so the call has been rejected when this one returns.
     locks.inspect("another").await.unwrap();
     proxy.pass();
+    holder.blocked().await;
 
     without_timers(call).await.unwrap().release().await;
     holder.finish();
