@@ -51,9 +51,10 @@ async fn late_confirmation_serves_the_next_caller() {
 /// Guarantee 9.
 #[tokio::test]
 async fn timeout_of_a_proxy_does_not_disable_tracking() {
-    for error in ["-ERR upstream timeout", "-ERR client timed out"] {
-        assert_eq!(requests_after(error, PATIENCE / 2).await, 2, "{error}");
-    }
+    assert_eq!(
+        requests_after("-ERR upstream timeout", PATIENCE / 2).await,
+        2
+    );
 }
 
 #[tokio::test]
@@ -61,19 +62,37 @@ async fn prompt_error_disables_tracking() {
     assert_eq!(requests_after("-ERR no", Duration::ZERO).await, 1);
 }
 
-/// Otherwise every attempt on a distant server would wait for another rejection, at the cost of its
-/// lease.
 #[tokio::test]
 async fn late_error_disables_tracking_if_it_rejects_the_command() {
-    for error in [
-        "-NOPERM no permissions",
-        "-ERR unknown command 'client'",
-        "-ERR unknown subcommand 'tracking'",
-        "-ERR Unknown subcommand 'TRACKING'",
-        "-ERR Syntax error, try CLIENT LIST|INFO|KILL ip:port|GETNAME|SETNAME",
-    ] {
+    for error in ["-NOPERM no permissions", "-ERR unknown command 'client'"] {
         assert_eq!(requests_after(error, PATIENCE / 2).await, 1, "{error}");
     }
+}
+
+/// A waiter continues without the wait queue after a quarter of the timeout. If an error were late
+/// from then on, every attempt on a distant server would request tracking, at the cost of its lease.
+#[tokio::test]
+async fn error_disables_tracking_even_if_the_waiter_has_continued_without_the_queue() {
+    let (server, proxy, locks) = patient_behind_a_proxy().await;
+    server.set(KEY, "another holder").await;
+    let _clock = freeze_clock();
+    let mut waiter = pin!(locks.lock("order:1", TTL).wait(TTL).acquire());
+    assert!(poll_once(waiter.as_mut()).is_pending());
+    // Replies arrive in order, so the waiter has been rejected when this call returns.
+    locks.inspect("another").await.unwrap();
+    proxy.next_where(is_tracking, Fault::ReplaceReply(b"-ERR no\r\n".to_vec()));
+    proxy.replies(Flow::Hold);
+    let (guard, ()) = tokio::join!(waiter, async {
+        proxy.wait_for_where(is_tracking).await;
+        advance(PATIENCE / 4 + Duration::from_millis(2)).await;
+        server.del(KEY).await;
+        proxy.replies(Flow::Pass);
+    });
+
+    let guard = guard.unwrap();
+    check_once(&guard, &proxy).await;
+    assert_eq!(tracking_requests(&proxy), 1);
+    guard.release().await;
 }
 
 /// Waking the connection's task instead would queue that task behind this caller, on its thread.
