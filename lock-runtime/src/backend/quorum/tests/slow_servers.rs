@@ -21,7 +21,8 @@ async fn suspected_server_gets_one_request_at_a_time() {
     }
 }
 
-/// A trial that is no longer polled lapses. Dropping it later does not end the next trial.
+/// A trial that is no longer polled lasts for two response timeouts, however many calls find it,
+/// and then lapses. Dropping it later does not end the next trial.
 #[tokio::test(start_paused = true)]
 async fn unpolled_trial_lapses_after_two_response_timeouts() {
     let (servers, quorum, target) = scene("ccc");
@@ -32,11 +33,15 @@ async fn unpolled_trial_lapses_after_two_response_timeouts() {
         assert!(quorum.extend(&target, TTL, &sent).await.unwrap());
         servers[0].new_requests() > 0
     };
+    let began = Instant::now();
     let mut parked = quorum.extend(&target, TTL, &sent);
     assert!(parked.as_mut().now_or_never().is_none());
     assert_eq!(servers[0].new_requests(), 1);
-    sleep(RESPONSE_TIMEOUT * 2).await;
-    assert!(!gets_request().await);
+    for timeouts in 0..=2 {
+        tokio::time::sleep_until(began + RESPONSE_TIMEOUT * timeouts).await;
+        assert!(!gets_request().await, "lapsed after {timeouts} timeouts");
+    }
+    // The last call has taken 1 ms.
     assert!(gets_request().await);
     drop(parked);
     assert!(!gets_request().await);
