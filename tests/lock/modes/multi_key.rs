@@ -15,6 +15,7 @@ use crate::support::{
 };
 
 mod each_key;
+mod mixed_modes;
 mod next_caller;
 
 struct Line {
