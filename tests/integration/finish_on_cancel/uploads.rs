@@ -12,6 +12,11 @@ use tower::{Layer as _, ServiceExt as _};
 use super::*;
 use crate::frameworks::tonic_service::Number;
 
+mod server_timeout;
+
+/// The explicit last message of an upload.
+const END: u64 = u64::MAX;
+
 #[derive(Clone, Copy, Debug)]
 enum Host {
     Tonic,
@@ -33,6 +38,8 @@ enum Method {
     ReadsThenLocks,
     /// Reads the stream only after the client has left.
     ReadsLate,
+    /// Locks and then reads, but commits only after [`END`].
+    RequiresLastMessage,
 }
 
 /// The progress of a call on the server.
@@ -48,8 +55,8 @@ type Steps = UnboundedSender<Step>;
 async fn import(method: Method, mut upload: Streaming<u64>, steps: Steps) -> Result<(), Status> {
     let lock = async || LockManager::current().unwrap().lock("import", TTL).await;
     let _early_guard = match method {
-        Method::LocksThenReads | Method::ReadsLate => Some(lock().await?),
         Method::ReadsThenLocks => None,
+        _ => Some(lock().await?),
     };
     let mut rows = Vec::from_iter(upload.message().await?);
     steps.send(Step::Started).unwrap();
@@ -61,9 +68,12 @@ async fn import(method: Method, mut upload: Streaming<u64>, steps: Steps) -> Res
     while let Some(row) = upload.message().await.inspect_err(report)? {
         rows.push(row);
     }
+    if method == Method::RequiresLastMessage && rows.pop() != Some(END) {
+        return Err(Status::data_loss("the upload has no last message")).inspect_err(report);
+    }
     let _late_guard = match method {
         Method::ReadsThenLocks => Some(lock().await?),
-        Method::LocksThenReads | Method::ReadsLate => None,
+        _ => None,
     };
     // Stands for the round trip to a database.
     tokio::task::yield_now().await;
