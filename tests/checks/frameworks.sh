@@ -33,7 +33,7 @@ debug = false
 incremental = false
 
 [dependencies]
-tokio = { version = "1", features = ["macros", "signal", "sync", "time"] }
+tokio = { version = "1", features = ["macros", "signal", "sync", "test-util", "time"] }
 $(cat)
 TOML
     cp Cargo.lock "$project/"
@@ -80,6 +80,14 @@ TOML
     cargo clippy --quiet --tests "${options[@]}"
 }
 
+# The workspace's version of actix-web is too old to accept HTTP/2 on the recipe's listener.
+check_actix_web() {
+    check_http 'HttpServer::new' <<TOML
+actix-web = { version = "$version", default-features = false, features = ["http2"] }
+lock-runtime = { path = "$root/lock-runtime", features = ["actix"] }
+TOML
+}
+
 check_axum() {
     check_http 'fn with_layers' <<TOML
 axum = { version = "$version", features = ["http2"] }
@@ -106,7 +114,7 @@ TOML
 
 # Selects the newest version that this Rust compiles.
 export CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=fallback
-[ $# -gt 0 ] || set -- tonic@0.12 tonic@0.13 axum@0.7 poem@3 salvo@1
+[ $# -gt 0 ] || set -- tonic@0.12 tonic@0.13 actix-web@4.25 axum@0.7 poem@3 salvo@1
 for name in "$@"; do
     framework=${name%@*} version=${name#*@}
     # The folder is kept, so that the next run reuses the build.
@@ -114,5 +122,5 @@ for name in "$@"; do
     options=(--manifest-path "$project/Cargo.toml" --target-dir "$build/frameworks/target")
     mkdir -p "$project"
     echo "$framework $version"
-    "check_$framework"
+    "check_${framework//-/_}"
 done

@@ -12,6 +12,7 @@ use lock_runtime::{LockManager, redis_lock};
 use tokio::net::TcpListener;
 
 mod clients;
+mod disconnects;
 mod shop;
 
 mod recipe {

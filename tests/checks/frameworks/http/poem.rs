@@ -3,6 +3,8 @@
 #![cfg(test)]
 #![deny(warnings)]
 
+use std::time::Duration;
+
 use hyper::Version;
 use lock_runtime::LockManager;
 use poem::http::StatusCode;
@@ -12,7 +14,9 @@ use poem::{Route, Server, handler, post};
 use tokio::net::TcpListener;
 
 mod clients;
+mod disconnects;
 mod shop;
+mod time_limits;
 
 mod recipe {
     include!(concat!(env!("CARGO_MANIFEST_DIR"), "/middleware.rs"));
@@ -24,6 +28,8 @@ mod recipe {
 
 /// The protocols on which the server drops a request whose client has left.
 const CANCELLING_VERSIONS: &[Version] = &[Version::HTTP_2];
+/// The protocols on which the server does not notice that a client has left.
+const UNNOTICED_VERSIONS: &[Version] = &[Version::HTTP_11];
 
 #[handler]
 async fn pay(Path(order): Path<String>) -> StatusCode {
@@ -33,7 +39,8 @@ async fn pay(Path(order): Path<String>) -> StatusCode {
 fn serve(listener: TcpListener, locks: Option<&LockManager>) {
     let routes = Route::new().at("/:order", post(pay));
     let server = Server::new_with_acceptor(TcpAcceptor::from_tokio(listener).unwrap());
-    match locks.map(|locks| locks.layer().finish_on_cancel()) {
+    let limit = Duration::from_secs(60);
+    match locks.map(|locks| locks.layer().finish_on_cancel().give_up_after(limit)) {
         Some(layer) => tokio::spawn(server.run(recipe::call(routes, layer))),
         None => tokio::spawn(server.run(routes)),
     };

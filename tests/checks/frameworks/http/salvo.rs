@@ -12,6 +12,7 @@ use salvo::prelude::*;
 use tokio::net::TcpListener;
 
 mod clients;
+mod disconnects;
 mod shop;
 
 mod recipe {
