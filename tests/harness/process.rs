@@ -18,6 +18,13 @@ const ALONE: &str = "LOCK_TESTS_ALONE";
 /// The timeout for a test that runs in a separate process.
 const CHILD_TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The part of libtest's summary which shows that exactly one test has passed.
+///
+/// The exit status is not enough, because it is 0 even if the filter matches no test. The text
+/// omits the preceding `test result: ok`, which libtest writes separately, so that a line from a
+/// thread that is still logging cannot split it.
+pub const ONE_TEST_PASSED: &str = ". 1 passed;";
+
 /// Returns whether this is a child process that [`Process::of_this_test`] started to run a single
 /// test.
 #[must_use]
@@ -62,9 +69,7 @@ pub(crate) async fn ran_in_separate_process_with(variables: &[(&str, &str)]) -> 
         "{name} failed in a separate process: {:#?}",
         child.lines()
     );
-    // Check that one test ran, because the test binary exits with 0 even if the name matches no
-    // test.
-    child.wait_for_line("test result: ok. 1 passed").await;
+    child.wait_for_line(ONE_TEST_PASSED).await;
     true
 }
 

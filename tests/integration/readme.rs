@@ -9,7 +9,7 @@ use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tests::monitor::{Executed, Monitor};
-use tests::process::Process;
+use tests::process::{ONE_TEST_PASSED, Process};
 use tests::server::RedisServer;
 use tests::{PATIENCE, TempDir, eventually, temp_dir};
 
@@ -606,7 +606,7 @@ async fn example_from_the_testing_page_passes_outside_the_workspace() {
     );
     shop.write("src/lib.rs", "");
     let output = shop.cargo("test").await;
-    assert!(output.contains("test result: ok. 1 passed"), "{output}");
+    assert!(output.contains(ONE_TEST_PASSED), "{output}");
 }
 
 #[tokio::test]

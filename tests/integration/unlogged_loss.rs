@@ -8,7 +8,7 @@ use std::{env, fs, io};
 use futures_util::FutureExt as _;
 use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
 use tests::managers::patient;
-use tests::process::Process;
+use tests::process::{ONE_TEST_PASSED, Process};
 use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -153,7 +153,7 @@ async fn run_with(logger: &str, case: &str, stderr: Stdio) -> (String, String) {
         .spawn();
     let Output { stdout, stderr, .. } = child.unwrap().wait_with_output().await.unwrap();
     let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-    assert!(stdout.contains("ok. 1 passed"), "{case}: {stdout}{stderr}");
+    assert!(stdout.contains(ONE_TEST_PASSED), "{case}: {stdout}{stderr}");
     (stdout, stderr)
 }
 

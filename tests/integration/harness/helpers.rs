@@ -3,11 +3,12 @@
 use std::fs;
 use std::future::pending;
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, Barrier};
 use std::task::Poll;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use tests::process::Process;
+use tests::process::{Process, ran_in_separate_process};
 use tests::{clock, eventually, free_port, poll, temp_dir};
 
 use super::{BRIEF, SOON, server_and_proxy};
@@ -153,5 +154,32 @@ async fn process_helper_writes_lines_to_a_childs_stdin() {
     for line in ["one", "two"] {
         process.write_line(line);
         assert_eq!(process.wait_for_line(line).await, format!("heard {line}"));
+    }
+}
+
+fn start_threads_that_print_until_exit() {
+    const THREADS: usize = 4;
+    let started = Arc::new(Barrier::new(THREADS + 1));
+    for _ in 0..THREADS {
+        let started = Arc::clone(&started);
+        thread::spawn(move || {
+            started.wait();
+            loop {
+                println!("a late warning");
+                thread::yield_now();
+            }
+        });
+    }
+    started.wait();
+}
+
+/// A manager's threads outlive its test, so they can log while libtest prints the result.
+#[tokio::test]
+async fn test_in_a_separate_process_passes_while_other_threads_print() {
+    // The threads interrupt libtest's summary in only some runs.
+    for _ in 0..30 {
+        if !ran_in_separate_process().await {
+            return start_threads_that_print_until_exit();
+        }
     }
 }

@@ -2,7 +2,7 @@
 //! checks for servers that Sentinel or Cluster announces by IP address.
 
 use lock_runtime::{LockManager, LockManagerBuilder};
-use tests::process::{Process, is_alone};
+use tests::process::{ONE_TEST_PASSED, Process, is_alone};
 use tests::temp_dir;
 
 use super::*;
@@ -74,7 +74,7 @@ pub(super) async fn ran_with_its_own_roots() -> bool {
     let child = Process::of_this_test(&test, &variables);
     let status = child.wait(PATIENCE * 10).await;
     assert!(status.success(), "{:#?}", child.lines());
-    child.wait_for_line("test result: ok. 1 passed").await;
+    child.wait_for_line(ONE_TEST_PASSED).await;
     true
 }
 
