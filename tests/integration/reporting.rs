@@ -17,13 +17,31 @@ mod test_output;
 mod ttl_share;
 mod warnings;
 
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, redis_lock};
+use tests::PATIENCE;
 
 #[redis_lock(key = "order:<id>", ttl = "10s", manager = locks, tag = "trace-9")]
 async fn work(locks: &LockManager, id: u64, seconds: u64) -> Result<(), LockError> {
     tracing::info!("in the body");
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     Ok(())
+}
+
+/// Waits until the manager's thread has queued the events of the losses that it has found.
+///
+/// `is_lost()` becomes `true` before that. The thread runs one task at a time, so it completes a
+/// later release only after it has queued them.
+async fn wait_until_losses_are_queued(locks: &LockManager) {
+    let guard = locks.lock("later", PATIENCE).await.unwrap();
+    // Outside a runtime, the release is left to the manager's thread.
+    thread::spawn(|| drop(guard)).join().unwrap();
+    // The harness's timer does not exist in a forked child.
+    let deadline = Instant::now() + PATIENCE;
+    while !locks.snapshot().releasing.is_empty() {
+        assert!(Instant::now() < deadline, "the release does not end");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }

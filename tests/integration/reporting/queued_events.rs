@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 use tracing::Level;
 
 use super::logger::{self, outcome};
+use super::wait_until_losses_are_queued;
 
 const TTL: Duration = Duration::from_secs(60);
 /// The longest wait of the exit, or of a thread that ends.
@@ -39,7 +40,7 @@ async fn delete(url: &str, guard: &LockGuard) {
     assert!(operator.remove(guard.key(), guard.token()).await.unwrap());
 }
 
-/// Returns a lock whose loss the manager's thread has found.
+/// Returns a lock whose loss the manager's thread has found, but may not have queued yet.
 async fn lost(locks: &LockManager, url: &str, key: &str) -> LockGuard {
     let lock = locks.lock(key, Duration::from_secs(3));
     let guard = lock.renew().await.unwrap();
@@ -51,6 +52,13 @@ async fn lost(locks: &LockManager, url: &str, key: &str) -> LockGuard {
     guard
 }
 
+/// Loses and releases a lock, and returns once the event of that loss is queued.
+async fn queue_a_loss(locks: &LockManager, url: &str, key: &str) {
+    let guard = lost(locks, url, key).await;
+    wait_until_losses_are_queued(locks).await;
+    guard.release().await;
+}
+
 #[tokio::test]
 async fn shutdown_waits_for_queued_events_until_its_timeout() {
     if ran_in_separate_process().await {
@@ -60,7 +68,7 @@ async fn shutdown_waits_for_queued_events_until_its_timeout() {
     logger::set_blocked(true);
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    lost(&locks, &server.url(), "import").await.release().await;
+    queue_a_loss(&locks, &server.url(), "import").await;
     locks.shutdown(SLOW_LINE).await.expect("no key remains");
 
     logger::set_delay(SLOW_LINE);
@@ -78,7 +86,7 @@ async fn shutdown_stops_waiting_for_a_logger_that_its_caller_blocks() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let _export = std::io::stdout().lock();
-    lost(&locks, &server.url(), "export").await.release().await;
+    queue_a_loss(&locks, &server.url(), "export").await;
     let shutdown = tokio::time::timeout(PATIENCE, locks.shutdown(PATIENCE * 2));
     shutdown.await.expect("it still waits").unwrap();
 }
@@ -98,6 +106,7 @@ async fn shutdown_waits_for_every_event_of_a_slow_logger() {
     server.flush().await;
     let are_lost = async || guards.iter().all(|guard| guard.is_lost());
     eventually("the renewals find the losses", PATIENCE, are_lost).await;
+    wait_until_losses_are_queued(&locks).await;
     join_all(guards.into_iter().map(LockGuard::release)).await;
     logger::set_delay(SLOW_LINE / 4);
     logger::set_blocked(false);
@@ -254,7 +263,7 @@ async fn forked_child_logs_although_its_parent_is_blocked() {
         logger::set_blocked(false);
         Runtime::new().unwrap().block_on(async {
             let locks = patient().connect(&url).await.unwrap();
-            lost(&locks, &url, "child").await.release().await;
+            queue_a_loss(&locks, &url, "child").await;
             locks.shutdown(PATIENCE).await.unwrap();
             assert_eq!(logger::lines_with(&outcome("gone")).len(), 1);
         });

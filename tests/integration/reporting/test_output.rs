@@ -8,6 +8,8 @@ use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
+use super::wait_until_losses_are_queued;
+
 async fn lose_a_renewed_lock(key: &str) {
     let Ok(url) = env::var("TEST_OUTPUT_URL") else {
         return;
@@ -20,6 +22,7 @@ async fn lose_a_renewed_lock(key: &str) {
     let operator = patient().connect(&url).await.unwrap();
     operator.remove(guard.key(), guard.token()).await.unwrap();
     eventually("the lease is lost", PATIENCE, async || guard.is_lost()).await;
+    wait_until_losses_are_queued(&locks).await;
     guard.release().await;
     locks.shutdown(PATIENCE).await.unwrap();
 }
