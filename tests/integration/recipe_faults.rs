@@ -18,6 +18,7 @@ mod requests;
 mod retry;
 mod sessions;
 mod spawned_tasks;
+mod stalls;
 mod transaction_attribute;
 
 const ERRORS: &str = include_str!("../../lock-runtime/docs/errors.md");

@@ -28,7 +28,7 @@ impl LockManager {
     ///
     /// #[redis_lock(key = "report:<id>", ttl = "30s")]
     /// async fn rebuild(Path(id): Path<u64>) -> Result<String, LockError> {
-    ///     Ok(format!("rebuilt report {id}"))
+    ///     Ok(format!("rebuilt report {id}")) // must be safe to repeat
     /// }
     ///
     /// fn routes() -> Router {

@@ -1,0 +1,15 @@
+#[redis_lock(key = "order:<order_id>", ttl = "30s")]
+async fn pay(Path(order_id): Path<u64>) -> Result<String, AppError> {
+    if !is_paid(order_id).await? { // a retry gets the lock too
+        charge(order_id).await?; // give the gateway the order id as its idempotency key
+        set_paid(order_id).await?;
+    }
+    Ok(format!("paid order {order_id}"))
+}
+
+fn routes(locks: &LockManager) -> Router {
+    Router::new()
+        .route("/orders/{order_id}/pay", post(pay))
+        .layer(locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60)))
+    // Routes go before this layer, and a timeout layer after it.
+}
