@@ -36,9 +36,7 @@ pub(crate) fn check(sig: &Signature, is_captured: impl Fn(&str) -> bool, errors:
                 format!(
                     "with `on_cancel = finish`, the body can outlive its caller, so the function must own its arguments \
                      (`Send + 'static`), but `{name}` is borrowed. In a web service, remove the option and add \
-                     `locks.layer().finish_on_cancel()`, which works with any signature. Elsewhere, take {owned}. \
-                     `on_cancel = hold` accepts a borrow, but it prevents only overlap, not repetition, and blocks \
-                     the key for the rest of its lease"
+                     `locks.layer().finish_on_cancel()`, which works with any signature. Elsewhere, take {owned}"
                 ),
             ));
         }

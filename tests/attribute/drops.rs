@@ -1,6 +1,7 @@
 //! The attribute preserves drop order (guarantee 6). Parameters are dropped in the same order as
 //! without it, however the function ends. Those that the body or the key uses are dropped before
-//! the lock is released.
+//! the lock is released. The functions have `on_cancel = release`, so that a cancelled call releases
+//! its lock too.
 #![cfg_attr(snapshot_compiler, deny(warnings, rust_2018_idioms))]
 #![allow(async_fn_in_trait)]
 
@@ -140,7 +141,7 @@ macro_rules! both {
 type Outcome = Result<(), LockError>;
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s")]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release)]
     fn plain_parameters(a: D, b: D, c: D) -> Outcome {
         a.touch();
         let _local = D("local");
@@ -153,7 +154,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s")]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release)]
     fn underscore_parameters(_a: D, b: D, _c: D) -> Outcome {
         tick().await;
         b.touch();
@@ -163,7 +164,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o:<_a>/<_b>", ttl = "30s")]
+    #[redis_lock(key = "o:<_a>/<_b>", ttl = "30s", on_cancel = release)]
     fn parameters_used_only_in_key(_a: D, _b: D) -> Outcome {
         tick().await;
         Ok(())
@@ -172,7 +173,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s")]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release)]
     fn mixed_mut_parameters(a: D, mut b: D, c: D, mut d: D, _e: D) -> Outcome {
         b.touch();
         c.touch();
@@ -190,7 +191,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o:<left>", ttl = "30s")]
+    #[redis_lock(key = "o:<left>", ttl = "30s", on_cancel = release)]
     fn patterns(Pair { left, right }: Pair, (x, mut y): (D, D), [z]: [D; 1]) -> Outcome {
         tick().await;
         left.touch();
@@ -207,7 +208,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s")]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release)]
     fn moved_by_the_body(a: D, b: D, c: D) -> Outcome {
         drop(b);
         tick().await;
@@ -220,7 +221,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s")]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release)]
     fn partially_moved_parameter(a: Pair, b: D) -> Outcome {
         drop(a.left);
         tick().await;
@@ -232,7 +233,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s", or_else = |_| Ok(()))]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release, or_else = |_| Ok(()))]
     fn question_mark(a: D, b: D) -> Result<(), std::num::ParseIntError> {
         let _local = D("local");
         tick().await;
@@ -244,7 +245,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s")]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release)]
     fn panics(a: D, mut b: D, c: D) -> Outcome {
         let _local = D("local");
         tick().await;
@@ -261,7 +262,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s", or_else = |_| 0)]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release, or_else = |_| 0)]
     fn tail_temporary(a: D, mut b: D) -> u8 {
         let _local = D("local");
         tick().await;
@@ -274,7 +275,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s", or_else = |_| 0)]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release, or_else = |_| 0)]
     fn tail_temporary_of_a_block(a: D, b: D) -> u8 {
         tick().await;
         a.touch();
@@ -288,7 +289,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s", lease = _lock, tag = a)]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release, lease = _lock, tag = a)]
     fn with_lease_and_tag(a: D, b: D) -> Outcome {
         tick().await;
         b.touch();
@@ -299,7 +300,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s", release = background, on_lost = cancel, renew)]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release, release = background, on_lost = cancel, renew)]
     fn with_background_release_and_cancel(a: D, mut b: D) -> Outcome {
         tick().await;
         b.touch();
@@ -313,7 +314,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o", ttl = "30s", or_else = |_| ())]
+    #[redis_lock(key = "o", ttl = "30s", on_cancel = release, or_else = |_| ())]
     fn in_a_closure_and_a_block(a: D, b: D, c: D, d: D) {
         let closure = move || b.touch();
         let block = async move {
@@ -329,7 +330,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o:<d>", for d in &_all, ttl = "30s")]
+    #[redis_lock(key = "o:<d>", for d in &_all, ttl = "30s", on_cancel = release)]
     fn key_list_unused_by_body(_all: Vec<D>, b: D) -> Outcome {
         tick().await;
         b.touch();
@@ -339,7 +340,7 @@ both! {
 }
 
 both! {
-    #[redis_lock(key = "o:<d>", for d in all.iter(), ttl = "30s")]
+    #[redis_lock(key = "o:<d>", for d in all.iter(), ttl = "30s", on_cancel = release)]
     fn key_list_used_by_body(all: Vec<D>, b: D) -> Outcome {
         tick().await;
         b.touch();
@@ -373,7 +374,7 @@ mod methods {
     impl S {
         method!(native);
         method!(
-            #[redis_lock(key = "o:<self.0>", ttl = "30s")]
+            #[redis_lock(key = "o:<self.0>", ttl = "30s", on_cancel = release)]
             locked
         );
     }
@@ -409,7 +410,7 @@ mod async_trait_methods {
             Ok(())
         }
 
-        #[redis_lock(key = "o:<a>/<b>", ttl = "30s")]
+        #[redis_lock(key = "o:<a>/<b>", ttl = "30s", on_cancel = release)]
         async fn locked(&self, a: D, mut b: D, _c: D) -> Outcome {
             tick().await;
             b.touch();

@@ -207,7 +207,7 @@ async fn lock(locks: &LockManager, key: &str) -> std::result::Result<LockGuard, 
     locks.lock(key, Duration::from_secs(600)).acquire().await
 }
 
-#[redis_lock(key = "import", ttl = "10m", manager = locks)]
+#[redis_lock(key = "import", ttl = "10m", manager = locks, on_cancel = release)]
 async fn import(
     locks: &LockManager,
     work: impl Future<Output = ()>,

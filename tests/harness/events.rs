@@ -65,6 +65,18 @@ impl Event {
         self.fields.get(name).map_or("", String::as_str)
     }
 
+    /// Returns how long the message says that a key stays blocked, rounded to whole seconds.
+    ///
+    /// # Panics
+    ///
+    /// If the message gives no number of milliseconds.
+    #[must_use]
+    pub fn blocked_for(&self) -> Option<Duration> {
+        let (_, rest) = self.message.split_once("stays blocked for ")?;
+        let millis: u64 = rest.split(" ms").next()?.parse().expect("a number");
+        Some(Duration::from_secs((millis + 500) / 1000))
+    }
+
     /// Returns the innermost enclosing span.
     #[must_use]
     pub fn span(&self) -> Option<&Span> {

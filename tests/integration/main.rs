@@ -5,6 +5,7 @@ mod acl;
 mod bystander_checks;
 mod cli;
 mod compatibility;
+mod dropped_calls;
 mod examples;
 mod exporters;
 mod faults;

@@ -5,7 +5,7 @@
 #![allow(clippy::unused_async, reason = "the recipes await their dependencies")]
 
 mod blocking;
-mod cache_invalidation;
+mod cache;
 mod commands;
 mod consumer;
 mod declined_card;

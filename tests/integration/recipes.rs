@@ -477,7 +477,7 @@ mod actix_disconnect {
 
     use super::*;
 
-    #[redis_lock(key = "order:7", ttl = "60s")]
+    #[redis_lock(key = "order:7", ttl = "60s", on_cancel = release)]
     async fn never_finishes() -> Result<String, LockError> {
         std::future::pending().await
     }

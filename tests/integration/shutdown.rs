@@ -408,7 +408,8 @@ mod sigterm {
     async fn actix_warns_about_a_moved_request_if_shutdown_comes_too_late() {
         let (server, child) = terminate_after_a_disconnect("actix with a late shutdown").await;
         child.wait_for_line("request_unfinished").await;
-        assert_exits_without_keys(&server, &child).await;
+        assert!(child.wait(PATIENCE).await.success());
+        assert_eq!(server.keys("lock:*").await, ["lock:order:7"]);
         assert!(
             !child
                 .lines()
@@ -422,7 +423,7 @@ mod sigterm {
 mod manager_shutdown {
     use super::*;
 
-    #[redis_lock(key = "job:<n>", ttl = "60s", manager = locks)]
+    #[redis_lock(key = "job:<n>", ttl = "60s", manager = locks, on_cancel = release)]
     async fn job(
         locks: &LockManager,
         n: u32,

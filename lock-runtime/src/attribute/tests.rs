@@ -1,4 +1,5 @@
-//! Guarantee 3: drops annotated functions at every suspension point.
+//! Guarantee 3: drops annotated functions at every suspension point. Most have
+//! `on_cancel = release`, so that no point may leave a lock.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -23,27 +24,27 @@ async fn work(time: Duration) -> Result<(), LockError> {
     Ok(())
 }
 
-#[redis_lock(crate = crate, key = "a", ttl = TTL)]
+#[redis_lock(crate = crate, key = "a", ttl = TTL, on_cancel = release)]
 async fn plain() -> Result<(), LockError> {
     work(STEP).await
 }
 
-#[redis_lock(crate = crate, key = "a", ttl = TTL, wait = TTL)]
+#[redis_lock(crate = crate, key = "a", ttl = TTL, wait = TTL, on_cancel = release)]
 async fn waiting() -> Result<(), LockError> {
     work(STEP).await
 }
 
-#[redis_lock(crate = crate, key = "a", ttl = TTL, renew, on_lost = cancel)]
+#[redis_lock(crate = crate, key = "a", ttl = TTL, renew, on_lost = cancel, on_cancel = release)]
 async fn renewed() -> Result<(), LockError> {
     work(TTL + STEP).await
 }
 
-#[redis_lock(crate = crate, key = "a", ttl = TTL, release = background)]
+#[redis_lock(crate = crate, key = "a", ttl = TTL, release = background, on_cancel = release)]
 async fn in_background() -> Result<(), LockError> {
     work(STEP).await
 }
 
-#[redis_lock(crate = crate, key = "a", ttl = TTL)]
+#[redis_lock(crate = crate, key = "a", ttl = TTL, on_cancel = release)]
 async fn joined() -> Result<(), LockError> {
     tokio::try_join!(plain(), waiting()).map(drop)
 }
@@ -134,6 +135,49 @@ async fn a_call_that_releases_in_the_background_leaves_no_lock() {
 #[tokio::test(start_paused = true)]
 async fn joined_calls_leave_no_lock() {
     leaves_no_lock(async |_| joined().await).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_without_on_cancel_keeps_its_lock_only_while_its_body_runs() {
+    #[redis_lock(crate = crate, key = "a", ttl = TTL, wait = TTL)]
+    async fn inner(is_running: &Cell<bool>) -> Result<(), LockError> {
+        is_running.set(true);
+        work(STEP).await.map(|()| is_running.set(false))
+    }
+    #[redis_lock(crate = crate, key = "outer", ttl = TTL)]
+    async fn outer(is_running: &Cell<bool>) -> Result<(), LockError> {
+        inner(is_running).await?;
+        work(STEP).await
+    }
+    let mut kept = Vec::new();
+    for is_enclosed in [false, true] {
+        for point in 0.. {
+            let (locks, is_running) = (LockManager::in_memory(), Cell::new(false));
+            let faults = locks.faults().unwrap();
+            faults.slow_down(STEP / 10);
+            // One of the points is just after the hand-off.
+            let guard = locks.lock("a", TTL).acquire().await.unwrap();
+            tokio::spawn(async move {
+                sleep(STEP).await;
+                guard.release().await
+            });
+            let call = async {
+                if is_enclosed {
+                    outer(&is_running).await
+                } else {
+                    inner(&is_running).await
+                }
+            };
+            let output = locks.scope(drop_at(point, call)).await;
+            let next = locks.lock("a", TTL).wait(STEP * 10).acquire().await;
+            assert_eq!(next.is_err(), is_running.get(), "at point {point}");
+            kept.push(next.is_err());
+            if output.is_some() {
+                break;
+            }
+        }
+    }
+    assert!(kept.contains(&true));
 }
 
 /// Negative control: the guard is stored outside the call, which releases it only if it completes.

@@ -137,43 +137,43 @@ pub(crate) fn random_call(worker: &mut Worker, locks: &LockManager) -> PlannedCa
     }
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, on_cancel = release, lease = lock)]
 async fn plain(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, on_lost = cancel, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, on_lost = cancel, on_cancel = release, lease = lock)]
 async fn cancelled_when_lost(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, renew, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, renew, on_cancel = release, lease = lock)]
 async fn renewed(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, renew, max_hold = body.ttl + STEP, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, renew, max_hold = body.ttl + STEP, on_cancel = release, lease = lock)]
 async fn renewed_for_a_while(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, renew, on_lost = cancel, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, renew, on_lost = cancel, on_cancel = release, lease = lock)]
 async fn renewed_and_cancelled_when_lost(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, release = background, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, release = background, on_cancel = release, lease = lock)]
 async fn released_in_background(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, fenced, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, fenced, on_cancel = release, lease = lock)]
 pub(crate) async fn fenced(key: u64, body: Body) -> Result<(), LockError> {
     run_fenced(body, lock).await;
     Ok(())
@@ -199,7 +199,7 @@ pub(crate) async fn run_fenced(mut body: Body, lock: &Lease) {
     });
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, on_cancel = release, lease = lock)]
 async fn joined(key: u64, body: Body) -> Result<(), LockError> {
     let mut section = body.enter(lock);
     section.hold_for(body.length).await;
@@ -225,7 +225,7 @@ async fn nested(key: u64, ttl: Duration, token: &str) -> Result<(), LockError> {
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, hold_at_least = HOLD, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, hold_at_least = HOLD, on_cancel = release, lease = lock)]
 async fn held_at_least(key: u64, body: Body) -> Result<(), LockError> {
     run_retained(body, lock, HOLD).await;
     Ok(())
@@ -239,7 +239,7 @@ pub(crate) async fn run_retained(body: Body, lock: &Lease, period: Duration) {
     section.leave(&body, held_until);
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, hold_after_ok = HOLD, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, hold_after_ok = HOLD, on_cancel = release, lease = lock)]
 async fn held_after_ok(key: u64, body: Body) -> Result<(), LockError> {
     let mut section = body.enter(lock);
     section.hold_for(body.length).await;
@@ -247,19 +247,19 @@ async fn held_after_ok(key: u64, body: Body) -> Result<(), LockError> {
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", for key in keys, ttl = body.ttl, wait = body.wait, lease = lock)]
+#[redis_lock(key = "k:<key>", for key in keys, ttl = body.ttl, wait = body.wait, on_cancel = release, lease = lock)]
 async fn several(keys: [u64; 2], body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, shared, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, shared, on_cancel = release, lease = lock)]
 async fn shared(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, permits = 2, lease = lock)]
+#[redis_lock(key = "k:<key>", ttl = body.ttl, wait = body.wait, permits = 2, on_cancel = release, lease = lock)]
 async fn one_of_two(key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())

@@ -35,7 +35,7 @@ async fn timeout_outside_the_layer_responds_and_lets_the_request_finish() {
 
 #[tokio::test]
 async fn timeout_inside_the_layer_drops_the_handler_and_is_named_in_the_warning() {
-    // The warning is logged once for each function in a process.
+    // The warning is logged at most once a minute for each function.
     if tests::process::ran_in_separate_process().await {
         return;
     }
@@ -47,13 +47,14 @@ async fn timeout_inside_the_layer_drops_the_handler_and_is_named_in_the_warning(
         let app = routes(&shop)
             .layer(timeout)
             .layer(locks.layer().finish_on_cancel());
-        for _ in 0..3 {
-            assert_eq!(post(&app, 7).await, StatusCode::GATEWAY_TIMEOUT);
-        }
-        assert_eq!(shop.totals(), (3, 0));
+        assert_eq!(post(&app, 7).await, StatusCode::GATEWAY_TIMEOUT);
+        assert_eq!(post(&app, 7).await, StatusCode::CONFLICT);
+        assert_eq!(post(&app, 8).await, StatusCode::GATEWAY_TIMEOUT);
+        assert_eq!(shop.totals(), (2, 0));
         assert_eq!(warnings(&recorder), ["body_cancelled"]);
         let advice = "move timeout middleware outside";
-        recorder.wait_for(|it| it.message.contains(advice)).await;
+        let warning = recorder.wait_for(|it| it.message.contains(advice)).await;
+        assert_eq!(warning.blocked_for(), super::TTL.checked_sub(PATIENCE));
     }
 }
 

@@ -236,7 +236,7 @@ async fn shutdown_counts_a_request_that_is_between_two_locks() {
         assert_eq!((unfinished.requests, unfinished.held.len()), (1, 0));
         assert_eq!(
             unfinished.to_string(),
-            "1 request still running; no keys remain in Redis"
+            "1 request still running; this manager holds no unexpired lock"
         );
     }
     resume.send(()).unwrap();
@@ -319,7 +319,11 @@ fn request_that_its_runtime_drops_is_logged() {
         drop(request);
         assert_eq!(warnings(&recorder), ["request_unfinished"]);
         let mut events = recorder.events().into_iter();
-        assert!(events.any(|it| it.message.ends_with("its runtime has stopped")));
+        assert!(
+            events
+                .any(|it| it.message.contains("its runtime has stopped")
+                    && it.blocked_for().is_some())
+        );
     }
 }
 

@@ -172,7 +172,7 @@ fn request_warnings(recorder: &Recorder) -> Vec<String> {
 }
 
 /// With each locking API, the layer gives one charge and one reserved item. The plain layer is the
-/// negative control, and charges twice.
+/// negative control: the retry charges again once the key is free.
 async fn assert_retry_is_charged_once(framework: Framework) {
     // The events of actix-web's workers reach only a global recorder.
     if ran_in_separate_process().await {
@@ -203,6 +203,15 @@ async fn assert_retry_is_charged_once(framework: Framework) {
                     (1, 1)
                 }
                 Layer::Plain => {
+                    eventually("the handler is dropped", PATIENCE, async || {
+                        locks.snapshot().held.is_empty()
+                    })
+                    .await;
+                    if !matches!(api, Api::Guard) {
+                        assert!(!client.checkout().await, "{api:?}: the key is kept");
+                        // Stands for the rest of the ttl.
+                        redis.del("lock:order:7").await;
+                    }
                     wait_until_free(&locks, "order:7").await;
                     (2, 0)
                 }
@@ -219,7 +228,7 @@ async fn assert_retry_is_charged_once(framework: Framework) {
         }
     }
     let warnings = request_warnings(&recorder);
-    assert_eq!(warnings, ["body_cancelled"], "only the control warns");
+    assert_eq!(warnings, ["body_cancelled"; 2], "only the controls warn");
 }
 
 #[tokio::test]
@@ -260,11 +269,11 @@ async fn assert_hung_request_is_given_up(framework: Framework) {
         client.leave_when_charged(&shop).await;
         locks.shutdown(PATIENCE).await.unwrap();
         assert_eq!(shop.totals(), (1, 0), "{api:?}");
-        assert_eq!(redis.keys("lock:*").await, [""; 0], "{api:?}");
+        assert!(redis.del("lock:order:7").await, "{api:?}: the key is kept");
     }
     assert_eq!(request_warnings(&recorder), ["request_unfinished"; 3]);
     let cause = "it exceeded the `give_up_after` limit of 20ms";
-    recorder.wait_for(|it| it.message.ends_with(cause)).await;
+    recorder.wait_for(|it| it.message.contains(cause)).await;
 }
 
 #[tokio::test]

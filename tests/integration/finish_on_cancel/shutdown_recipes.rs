@@ -50,6 +50,8 @@ pub(super) mod with_tonic {
             () = eventually("the request starts", PATIENCE, async || is_running()) => {}
         }
         eventually("the request ends", PATIENCE, async || !is_running()).await;
+        // Nothing renews the key.
+        tokio::time::advance(Duration::from_secs(30)).await;
         wait_until_free(&locks, "hung").await;
     }
 }

@@ -114,10 +114,10 @@ async fn or_else_option_builds_a_response_for_a_handler_without_result() {
         .await;
 }
 
-/// The server drops the handler when its client disconnects, which releases the lock
+/// The server drops the handler when its client disconnects, which leaves the lock to expire
 /// (guarantee 3).
 #[tokio::test]
-async fn client_disconnect_releases_the_lock() {
+async fn client_disconnect_leaves_the_lock_to_expire() {
     let fixture = Fixture::start().await;
     let server = serve(&fixture.shop).await;
     {
@@ -127,8 +127,6 @@ async fn client_disconnect_releases_the_lock() {
             .await
             .expect("the body should start");
     }
-    tests::eventually("the key is gone", PATIENCE, async || {
-        !fixture.redis.exists("lock:order:7").await
-    })
-    .await;
+    fixture.shop.locks.shutdown(PATIENCE).await.unwrap();
+    assert!(fixture.redis.pttl("lock:order:7").await > 0);
 }

@@ -409,6 +409,7 @@ mod cache {
 
     include!("../recipes/cache.rs");
 
+    #[derive(Clone)]
     struct Cache;
 
     impl Cache {

@@ -152,7 +152,10 @@ mod readme {
     #[tokio::test(start_paused = true)]
     async fn hung_request_frees_its_key_after_its_client_has_left() {
         let outcome = run((Stall::BeforeEffect, HANG), CALLER_LEAVES, call).await;
-        assert_eq!(outcome.retry_succeeds, CALLER_LEAVES + GIVE_UP_AFTER);
+        // The last renewal was at most a third of the ttl before the request was dropped.
+        let dropped = CALLER_LEAVES + GIVE_UP_AFTER;
+        let expiry = dropped + TTL * 2 / 3..=dropped + TTL;
+        assert!(expiry.contains(&outcome.retry_succeeds), "{outcome:?}");
         assert_eq!(outcome.effects, 1);
     }
 

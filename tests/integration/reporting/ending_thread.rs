@@ -37,6 +37,11 @@ async fn import(locks: LockManager, key: &str, lost: oneshot::Sender<()>) -> Res
     overrun(lost).await
 }
 
+#[redis_lock(key = key, ttl = TTL, manager = locks, on_cancel = release)]
+async fn read(locks: LockManager, key: &str, lost: oneshot::Sender<()>) -> Result<(), LockError> {
+    overrun(lost).await
+}
+
 /// Runs a task in [`RUNTIME`] on a new thread, which ends when the task has lost its lock.
 async fn end_thread_during<F>(task: impl FnOnce(oneshot::Sender<()>) -> F)
 where
@@ -66,7 +71,8 @@ async fn events_of_an_ending_thread_are_logged() {
     }));
     let (_server, [redis, memory]) = both().await;
     end_thread_during(|lost| import(redis.clone(), "redis", lost)).await;
-    end_thread_during(|lost| import(memory, "memory", lost)).await;
+    end_thread_during(|lost| read(redis.clone(), "released", lost)).await;
+    end_thread_during(|lost| read(memory, "memory", lost)).await;
     let guard = redis.lock("moved", TTL).await.unwrap();
     end_thread_during(async move |lost| {
         let _guard = guard;
@@ -78,6 +84,7 @@ async fn events_of_an_ending_thread_are_logged() {
     for (key, name) in [
         ("lock:redis", "deadline"),
         ("lock:redis", "body_cancelled"),
+        ("lock:released", "deadline"),
         ("lock:memory", "expired"),
         ("lock:moved", "deadline"),
     ] {

@@ -170,6 +170,8 @@ macro_rules! call {
 
 call!(awaited, "boom:<place>", release = wait);
 
+call!(releases, "boom:<place>", on_cancel = release);
+
 call!(unawaited, "boom:<place>", release = background);
 
 call!(watched, "boom:<place>", on_lost = cancel);
@@ -288,9 +290,22 @@ async fn cancelled_call_leaves_no_key_when_the_subscriber_panics() {
     })
     .await;
     for polls in 1..=6 {
-        let _ = drop_after(awaited(&locks, "cancelled"), polls).await;
+        let _ = drop_after(releases(&locks, "cancelled"), polls).await;
         assert_free(&locks, "boom:cancelled").await;
     }
+    // The warning about a kept key panics too.
+    let lock = locks.lock("boom:kept", Duration::from_secs(30));
+    let (start, started) = tokio::sync::oneshot::channel();
+    let body = async {
+        start.send(()).unwrap();
+        std::future::pending::<Result<(), LockError>>().await
+    };
+    tokio::select! {
+        result = lock.run(body) => panic!("{result:?}"),
+        _ = started => {}
+    }
+    locks.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(server.keys("lock:*").await, ["lock:boom:kept"]);
 }
 
 #[tokio::test]

@@ -274,7 +274,8 @@ mod run_with_lease {
 
         let locks = LockManager::in_memory();
         let (started, has_started) = tokio::sync::oneshot::channel();
-        let call = locks.lock("order:7", TTL).run_with_lease(async |_| {
+        let lock = locks.lock("order:7", TTL).release_on_cancel();
+        let call = lock.run_with_lease(async |_| {
             let _checked_on_drop = AssertsHeld(&locks);
             started.send(()).unwrap();
             pending::<()>().await;
@@ -591,7 +592,7 @@ mod run {
                 pending::<Outcome>().await
             };
             tokio::select! {
-                result = locks.lock("order:7", TTL).run(body) => panic!("{result:?}"),
+                result = locks.lock("order:7", TTL).release_on_cancel().run(body) => panic!("{result:?}"),
                 _ = started => {}
             }
             drop(locks.lock("order:7", TTL).wait(PATIENCE).await.unwrap());

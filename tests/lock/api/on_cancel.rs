@@ -440,9 +440,11 @@ fn finishing_body_that_its_runtime_drops_is_logged() {
     }
     assert_eq!(warnings(&recorder), ["body_unfinished"; 2]);
     let mut events = recorder.events();
-    events.retain(|event| event.message.ends_with("its runtime has stopped"));
-    let keys: Vec<_> = events.iter().map(|event| event.field("key")).collect();
-    assert_eq!(keys, ["lock:order:1", ""]);
+    events.retain(|event| event.message.contains("its runtime has stopped"));
+    let kept = events
+        .iter()
+        .map(|it| (it.field("key"), it.blocked_for().is_some()));
+    assert!(kept.eq([("lock:order:1", true), ("", false)]));
 }
 
 /// `shutdown` would wait for a release or a renewed lease, so the key is final when it returns.
@@ -467,17 +469,38 @@ async fn hold_leaves_the_key_to_expire_without_marking_it_as_done() {
 }
 
 #[tokio::test]
-async fn hold_stops_renewal_and_a_waiter_gets_the_lock_when_it_expires() {
-    payment!(renews, ttl = "1s", renew, on_cancel = hold);
+async fn dropped_call_stops_renewal_and_a_waiter_gets_the_lock_when_it_expires() {
+    payment!(plain, ttl = "1s", wait = PATIENCE, renew);
+    payment!(held, ttl = "1s", wait = PATIENCE, renew, on_cancel = hold);
     for backend in backends().await {
-        let gateway = Gateway::new();
-        let started = std::time::Instant::now();
-        let call = backend.locks.scope(renews(gateway.clone()));
-        gateway.cancel_midway(call).await;
-        let next = backend.locks.lock("order:1", TTL).wait(PATIENCE).await;
-        assert!(started.elapsed() >= Duration::from_millis(990));
-        next.unwrap().release().await;
+        for waiter in [&backend.locks, &backend.other_process] {
+            let gateway = Gateway::new();
+            for call in [
+                plain(gateway.clone()).boxed(),
+                held(gateway.clone()).boxed(),
+            ] {
+                let started = std::time::Instant::now();
+                gateway.cancel_midway(backend.locks.scope(call)).await;
+                let next = waiter.lock("order:1", TTL).wait(PATIENCE).await;
+                assert!(started.elapsed() >= Duration::from_millis(990));
+                next.unwrap().release().await;
+            }
+        }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn caller_that_was_already_waiting_gets_a_kept_key_as_soon_as_it_expires() {
+    payment!(renews, ttl = TTL, renew);
+    let (locks, began) = (LockManager::in_memory(), tokio::time::Instant::now());
+    let call = tokio::time::timeout(TTL / 10, locks.scope(renews(Gateway::new())));
+    let waiter = async {
+        tokio::time::sleep(TTL / 20).await;
+        locks.lock("order:1", TTL).wait(2 * TTL).await
+    };
+    let (dropped, granted) = tokio::join!(call, waiter);
+    assert!(dropped.is_err() && granted.is_ok());
+    assert!(began.elapsed().abs_diff(TTL) < Duration::from_millis(50));
 }
 
 #[tokio::test]
@@ -554,38 +577,15 @@ fn warnings(recorder: &Recorder) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn default_releases_the_lock_and_warns_once_for_each_function() {
-    payment!(pay, ttl = TTL);
-    payment!(refund, ttl = TTL);
-    let (recorder, _installed) = Recorder::install();
-    let (locks, gateway) = (LockManager::in_memory(), Gateway::new());
-    for call in [
-        pay(gateway.clone()).boxed(),
-        pay(gateway.clone()).boxed(),
-        refund(gateway.clone()).boxed(),
-    ] {
-        gateway.cancel_midway(locks.scope(call)).await;
-        assert!(!is_held(&locks, "order:1").await);
-    }
-    assert_eq!(warnings(&recorder), ["body_cancelled"; 2]);
-    let warning = recorder.wait_for(|event| event.level == tracing::Level::WARN);
-    let message = warning.await.message;
-    let layer = message.find("finish_on_cancel()").unwrap();
-    for choice in ["finish", "hold", "release"] {
-        assert!(message[layer..].contains(&format!("`on_cancel = {choice}`")));
-    }
-}
-
-#[tokio::test]
-async fn explicit_release_run_and_on_lost_cancel_do_not_warn_about_cancellation() {
+async fn release_and_on_lost_cancel_do_not_warn_about_cancellation() {
     payment!(releases, ttl = TTL, on_cancel = release);
     payment!(watches, ttl = TTL, on_lost = cancel);
     let (recorder, _installed) = Recorder::install();
     let (locks, gateway) = (LockManager::in_memory(), Gateway::new());
     let call = locks.scope(releases(gateway.clone()));
     gateway.cancel_midway(call).await;
-    let call = locks.lock("order:1", TTL).run(gateway.charge());
-    gateway.cancel_midway(call).await;
+    let lock = locks.lock("order:1", TTL).release_on_cancel();
+    gateway.cancel_midway(lock.run(gateway.charge())).await;
     assert!(!is_held(&locks, "order:1").await);
     let faults = locks.faults().unwrap();
     let call = faults.take_away_at_poll("order:1", 2, watches(gateway));

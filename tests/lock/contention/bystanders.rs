@@ -214,7 +214,7 @@ impl Caller {
             tokio::join!(sleep(plan.hold), self.make_nested_calls(plan));
             Ok::<_, LockError>(())
         };
-        if let Err(error) = self.request(plan).run(body).await {
+        if let Err(error) = self.request(plan).release_on_cancel().run(body).await {
             assert!(error.is_busy(), "{error}");
             record.failed(&error);
         }

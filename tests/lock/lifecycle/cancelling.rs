@@ -27,7 +27,7 @@ async fn assert_next_call_acquires(locks: &LockManager, context: &str) {
 /// each combination of options that changes how a call is polled.
 macro_rules! call {
     ($name:ident, $($option:tt)*) => {
-        #[redis_lock(key = "order:<id>", ttl = "30s", manager = locks, $($option)*)]
+        #[redis_lock(key = "order:<id>", ttl = "30s", manager = locks, on_cancel = release, $($option)*)]
         async fn $name(locks: &LockManager, id: u64) -> Result<(), LockError> {
             for _ in 0..3 {
                 tokio::time::sleep(Duration::from_millis(1)).await;

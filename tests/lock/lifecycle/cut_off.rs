@@ -1,7 +1,8 @@
-//! After `shutdown`, a protected request or a body with `on_cancel = finish` that its runtime drops
-//! leaves its locks to expire, because its writes can continue (guarantees 1 and 3).
+//! Work that is dropped midway leaves its locks to expire, because its writes can continue
+//! (guarantees 1 and 3).
 //!
-//! `integration/shutdown.rs` and `integration/readme.rs` test real servers that receive SIGTERM.
+//! `integration/dropped_calls.rs` counts lost updates. `integration/shutdown.rs` and
+//! `integration/readme.rs` test real servers that receive SIGTERM.
 
 use std::time::Duration;
 
@@ -16,10 +17,17 @@ use self::program::{
 
 mod kept;
 mod program;
+mod reentered;
 mod released;
+mod reports;
 
 #[redis_lock(key = "attribute", ttl = TTL)]
 async fn attribute(work: Work) -> Outcome {
+    work.await
+}
+
+#[redis_lock(key = "release", ttl = TTL, on_cancel = release)]
+async fn with_release(work: Work) -> Outcome {
     work.await
 }
 

@@ -38,7 +38,7 @@ impl From<std::num::ParseIntError> for AppError {
     }
 }
 
-#[redis_lock(key = "order:<id>", ttl = "60s", manager = locks)]
+#[redis_lock(key = "order:<id>", ttl = "60s", manager = locks, on_cancel = release)]
 async fn parse(locks: &LockManager, id: u64, text: &str) -> Result<u32, AppError> {
     if text.is_empty() {
         return Ok(0);
@@ -49,7 +49,7 @@ async fn parse(locks: &LockManager, id: u64, text: &str) -> Result<u32, AppError
     Ok(number)
 }
 
-#[redis_lock(key = "order:<id>", ttl = "60s", manager = locks)]
+#[redis_lock(key = "order:<id>", ttl = "60s", manager = locks, on_cancel = release)]
 async fn hang(locks: &LockManager, id: u64) -> Result<(), AppError> {
     loop {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -136,7 +136,7 @@ async fn values_owned_by_the_body_are_dropped_before_the_release() {
             self.1.send(held).ok();
         }
     }
-    #[redis_lock(key = "order:<id>", ttl = "60s", manager = locks)]
+    #[redis_lock(key = "order:<id>", ttl = "60s", manager = locks, on_cancel = release)]
     async fn write(
         locks: &LockManager,
         id: u64,

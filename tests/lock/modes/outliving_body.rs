@@ -156,7 +156,8 @@ async fn assert_callers_can_leave(levels: [Level; 3]) {
         let locks = LockManager::in_memory();
         let found = observe(&locks, levels, ending).await;
         assert_eq!(found, expected, "{ending:?}: {case:?}");
-        if is_retained || is_freed {
+        let is_kept = matches!(ending, Ending::BothAreDropped) && !levels[0].has("on_cancel");
+        if is_retained || is_freed && !is_kept {
             let is_free = lock_exclusive(&locks, "order").await.is_ok();
             assert_eq!(is_free, is_freed, "{ending:?}: {case:?}");
         }
@@ -167,9 +168,9 @@ async fn assert_callers_can_leave(levels: [Level; 3]) {
 
 #[tokio::test(start_paused = true)]
 async fn body_is_protected_as_if_its_callers_had_stayed() {
-    let mut callers = levels!();
+    let mut callers = levels!(on_cancel = release);
     callers.extend([
-        level!(ttl = "1s", on_cancel = release),
+        level!(ttl = "1s"),
         level!(ttl = "1s", on_cancel = hold),
         level!(ttl = "1s", on_cancel = finish),
     ]);

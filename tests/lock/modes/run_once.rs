@@ -74,6 +74,7 @@ async fn hold_at_least_retains_the_key_after_success_or_panic() {
 
 #[redis_lock(
     key = "req:<id>", ttl = "10s", hold_after_ok = "300ms", manager = locks,
+    on_cancel = release,
     or_else = |error| Err(error.to_string())
 )]
 async fn request(locks: &LockManager, id: u64, succeeds: Option<bool>) -> Result<u64, String> {

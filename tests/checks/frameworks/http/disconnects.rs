@@ -1,10 +1,30 @@
 //! Clients leave in mid-payment and retry, on the protocols on which the server notices that.
 
+use std::time::Duration;
+
 use hyper::Version;
 use lock_runtime::LockManager;
+use tokio::time::{sleep, timeout};
 
 use crate::clients::{listen, post};
 use crate::shop::{PATIENCE, count, record, wait_for};
+
+/// Waits until the global manager, which a service without the middleware uses, holds no lock for
+/// this order. `body_cancelled` is logged too rarely to wait for it.
+async fn wait_until_dropped(order: &str) -> LockManager {
+    let locks = LockManager::current().unwrap();
+    let is_held = || {
+        let mut held = locks.snapshot().held.into_iter();
+        held.any(|lock| lock.keys[0].ends_with(order))
+    };
+    let dropped = async {
+        while is_held() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(PATIENCE, dropped).await.unwrap();
+    locks
+}
 
 /// Returns the number of charges for 20 orders. The service has the middleware if it has `locks`.
 async fn charges(version: Version, locks: Option<&LockManager>) -> usize {
@@ -20,11 +40,15 @@ async fn charges(version: Version, locks: Option<&LockManager>) -> usize {
             wait_for(&order, "request_moved").await;
             assert_eq!(locks.snapshot().held.len(), 1);
             assert_eq!(post(address, version, &order).await.status(), 409);
-        } else {
+            record(&order, "gateway replies");
             wait_for(&order, "released").await;
+        } else {
+            let locks = wait_until_dropped(&order).await;
+            assert_eq!(post(address, version, &order).await.status(), 409);
+            // Stands for the rest of the ttl.
+            assert!(locks.faults().unwrap().take_away(&format!("order:{order}")));
+            record(&order, "gateway replies");
         }
-        record(&order, "gateway replies");
-        wait_for(&order, "released").await;
         assert_eq!(post(address, version, &order).await.status(), 200);
     }
     count(&batch, "charged")

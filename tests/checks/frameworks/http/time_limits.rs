@@ -82,8 +82,8 @@ async fn assert_gives_up(version: Version) {
     order.leave_when_charged().await;
     order.skip(HUNG).await;
     wait_for(&order.id, "request_unfinished").await;
-    wait_for(&order.id, "released").await;
     order.locks.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(count(&order.id, "stays blocked"), 1);
 }
 
 /// Guarantee 3.

@@ -25,7 +25,14 @@ async fn dropped_body_keeps_its_event() {
     timeout(Duration::from_secs(1), never_ends(&locks))
         .await
         .unwrap_err();
-    assert_event(&events, "body_cancelled", Level::WARN, LEASE, "held_ms").await;
+    assert_event(
+        &events,
+        "body_cancelled",
+        Level::WARN,
+        LEASE,
+        "held_ms repeated",
+    )
+    .await;
 }
 
 #[tokio::test]

@@ -97,8 +97,19 @@ async fn request_payment(address: SocketAddr) -> u16 {
 async fn assert_gives_up(locks: &LockManager, recorder: &Recorder, request: impl Future) {
     SHOP.leave_when_charged(request).await;
     skip(HUNG).await;
-    wait_until_free(locks, "order:7").await;
     locks.shutdown(PATIENCE).await.unwrap();
+    // The key expires by the worker's clock.
+    let locks = locks.clone();
+    let inspect = async move { locks.inspect("order:7").await.unwrap() };
+    assert!(
+        WORKER
+            .get()
+            .unwrap()
+            .spawn(inspect)
+            .await
+            .unwrap()
+            .is_none()
+    );
     assert_eq!(warnings(recorder), ["request_unfinished"]);
 }
 

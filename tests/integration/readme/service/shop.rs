@@ -146,6 +146,7 @@ pub fn read_rows(_id: u64) -> impl futures_util::Stream<Item = &'static str> {
     futures_util::stream::iter(["row"])
 }
 
+#[derive(Clone)]
 pub struct Cache;
 
 impl Cache {

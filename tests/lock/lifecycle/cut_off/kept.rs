@@ -1,10 +1,6 @@
-//! The locks that the exit leaves in Redis.
+//! The locks that dropped work leaves in Redis.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-
-use lock_runtime::LockManager;
-use tests::events::Recorder;
-use tests::poll::poll_once;
 
 use super::*;
 
@@ -24,61 +20,36 @@ fn attribute_guard_and_run_are_kept() {
     });
 }
 
+const KEYS_OF_EVERY_MODE: [&str; 6] = ["a", "b", "fenced", "permit", "renewed", "shared"];
+
+fn locks_of_every_mode(app: &App) -> [lock_runtime::LockRequest; 5] {
+    let lock = |key| app.locks.lock(key, TTL);
+    [
+        app.locks.lock_all(["a", "b"], TTL),
+        lock("fenced").fenced(),
+        lock("permit").permits(2),
+        lock("renewed").renew(),
+        lock("shared").shared(),
+    ]
+}
+
 #[test]
 fn every_mode_is_kept() {
-    let kept = ["a", "b", "fenced", "permit", "renewed", "shared"];
-    assert_kept_in_each_owner(&kept, async |app| {
-        let lock = |key| app.locks.lock(key, TTL);
-        let _guards = [
-            app.locks.lock_all(["a", "b"], TTL).await?,
-            lock("fenced").fenced().await?,
-            lock("permit").permits(2).await?,
-            lock("renewed").renew().await?,
-            lock("shared").shared().await?,
-        ];
+    assert_kept_in_each_owner(&KEYS_OF_EVERY_MODE, async |app| {
+        let mut guards = Vec::new();
+        for lock in locks_of_every_mode(&app) {
+            guards.push(lock.await?);
+        }
         app.write().await
     });
-}
-
-#[test]
-fn reentered_lock_is_kept() {
-    assert_kept_in_each_owner(&["attribute"], async |app| {
-        let write = async move { app.write().await };
-        attribute(attribute(write.boxed()).boxed()).await
-    });
-}
-
-/// The other task is dropped last, so it drops the guard.
-#[test]
-fn lock_is_kept_if_a_nested_call_has_moved_to_another_task() {
-    for (owner, setting) in owners_and_settings() {
-        let program = Program::new(setting);
-        let app = program.app.clone();
-        let (hand_over, other_task) = std::sync::mpsc::channel();
-        let work = attribute(Box::pin(async move {
-            let mut nested = attribute(std::future::pending().boxed()).boxed();
-            assert!(poll_once(nested.as_mut()).is_pending());
-            hand_over.send(nested).unwrap();
-            app.write().await
-        }));
-        program.call(owner.around(&program.app, work.boxed()));
-        program.shut_down();
-        let exited = program.exit_with(|runtime| drop((runtime, other_task)));
-        exited.assert_kept(&owner.and_own_key(&["attribute"]));
-    }
-}
-
-/// Middleware outside the layer holds the lock, and would release it.
-#[test]
-fn lock_that_a_request_has_reentered_is_kept() {
     for setting in settings() {
         let exited = cut_off(setting, |app| {
             let app_in_work = app.clone();
-            let handler = attribute(Box::pin(async move { app_in_work.write().await }));
-            let request = protect(&app.locks, handler.boxed());
-            scope(&app.locks, attribute(request).boxed())
+            let write = async move { app_in_work.write().await }.boxed();
+            let locks = locks_of_every_mode(app).into_iter();
+            locks.fold(write, |work, lock| lock.run(work).boxed())
         });
-        exited.assert_kept(&["attribute"]);
+        exited.assert_kept(&KEYS_OF_EVERY_MODE);
     }
 }
 
@@ -100,69 +71,81 @@ fn renewal_stops() {
 }
 
 #[test]
-fn lock_of_a_manager_that_was_never_shut_down_is_kept() {
-    assert_kept_in_each_owner(&["second"], |app| app.write_under(&app.second, "second"));
-}
-
-/// The layer's manager was never shut down, so only a lock links the request to the shutdown.
-#[test]
-fn request_keeps_all_locks_if_the_manager_of_any_one_was_shut_down() {
-    for (setting, position) in settings().flat_map(|it| [0, 1, 2].map(|at| (it, at))) {
-        let exited = cut_off(setting, |app| {
-            let mut locks = Vec::from(["a", "b"].map(|key| app.second.lock(key, TTL)));
-            locks.insert(position, app.locks.lock("c", TTL));
-            let work = app.write_under(&app.second, "d");
-            let work = (locks.into_iter().rev()).fold(work, |work, lock| lock.run(work).boxed());
-            protect(&app.second, work)
-        });
-        exited.assert_kept(&["a", "b", "c", "d"]);
+fn locks_are_kept_on_every_manager_after_a_shutdown() {
+    for (owner, setting) in owners_and_settings() {
+        let program = Program::new(setting);
+        let app = &program.app;
+        let work = attribute(app.write_under(&app.second, "second"));
+        program.call(owner.around(app, work.boxed()));
+        program.shut_down();
+        let kept = owner.and_own_key(&["attribute", "second"]);
+        program.exit().assert_kept(&kept);
     }
 }
 
 /// No manager is in scope, as in a program that passes each one with the option `manager`.
 #[test]
-fn body_keeps_all_locks_if_the_manager_of_its_own_was_shut_down() {
+fn body_keeps_its_guards_without_a_manager_in_scope() {
     for setting in settings() {
         let exited = cut_off(setting, |app| {
-            locked_body(app.locks.clone(), app.write_under(&app.second, "second")).boxed()
+            let inner = unlocked_body(app.write_under(&app.second, "second"));
+            locked_body(app.locks.clone(), inner.boxed()).boxed()
         });
         exited.assert_kept(&["body", "second"]);
     }
 }
 
-/// The body has no manager, because `if = false` evaluates no other option and none is in scope.
 #[test]
-fn body_without_a_manager_keeps_the_locks_of_one_that_was_shut_down() {
-    for setting in settings() {
+fn outer_guard_is_kept_after_an_inner_owner_was_dropped() {
+    for (inner, setting) in owners_and_settings() {
+        println!("{inner:?}");
         let exited = cut_off(setting, |app| {
-            unlocked_body(app.write_under(&app.locks, "inner")).boxed()
+            let work = inner.around(app, app.write_under(&app.locks, "inner"));
+            let lock = app.locks.lock("outer", TTL);
+            let work = async move {
+                let _guard = lock.await?;
+                work.await
+            };
+            scope(&app.locks, attribute(work.boxed()).boxed())
         });
-        exited.assert_kept(&["inner"]);
+        exited.assert_kept(&inner.and_own_key(&["attribute", "inner", "outer"]));
     }
 }
 
-/// The inner owner uses only a manager that was never shut down.
 #[test]
-fn nested_request_or_body_keeps_its_locks() {
-    for inner in Owner::ALL {
-        for (outer, setting) in owners_and_settings() {
-            println!("{inner:?} in {outer:?}");
-            let exited = cut_off(setting, |app| {
-                let mut only_second = app.clone();
-                only_second.locks = app.second.clone();
-                let work = match (inner, outer) {
-                    // Two managers cannot both hold the key `body`.
-                    (Owner::Body, Owner::Body) => Owner::UnlockedBody,
-                    _ => inner,
-                }
-                .around(&only_second, app.write_under(&app.second, "inner"));
-                // Dropped after the inner owner, which must not end the protection.
-                outer.around(app, app.second.lock("outer", TTL).run(work).boxed())
-            });
-            let mut kept = outer.and_own_key(&inner.and_own_key(&["inner", "outer"]));
-            kept.dedup();
-            exited.assert_kept(&kept);
-        }
+fn give_up_after_keeps_the_locks() {
+    for setting in settings() {
+        let program = Program::new(setting);
+        let app = program.app.clone();
+        let layer = app.locks.layer().finish_on_cancel();
+        let work = async move {
+            let _guard = app.guard("guard").await?;
+            attribute(app.write_under(&app.second, "second")).await
+        };
+        let request = layer.give_up_after(Duration::ZERO).protect(work);
+        program.leave(program.spawn(request.boxed()));
+        let shutdown = program.app.locks.shutdown(PATIENCE);
+        program.block_on(shutdown).unwrap();
+        program
+            .exit()
+            .assert_kept(&["attribute", "guard", "second"]);
+    }
+}
+
+/// Only a body's own panic shows that it has no write in flight.
+#[test]
+fn call_is_kept_if_its_sibling_panics() {
+    for setting in settings() {
+        let program = Program::new(setting);
+        let app = &program.app;
+        let (fail, failed) = tokio::sync::oneshot::channel::<()>();
+        let write = attribute(app.write_under(&app.locks, "guard"));
+        let sibling = failed.map(|_| -> Outcome { panic!("the sibling has a bug") });
+        let work = async { tokio::try_join!(write, sibling).map(drop) };
+        let task = program.spawn(scope(&app.locks, work.boxed()));
+        drop(fail);
+        assert!(program.block_on(task).unwrap_err().is_panic());
+        program.exit().assert_kept(&["attribute", "guard"]);
     }
 }
 
@@ -236,28 +219,4 @@ fn retention_that_ends_before_the_lease_is_not_applied() {
         let job = app.locks.lock("job", TTL).hold_at_least(TTL / 4);
         job.run(write_after_nested_success(app, TTL / 4))
     });
-}
-
-/// The warning `body_cancelled` would report a released lock.
-#[test]
-fn only_the_unfinished_body_is_logged() {
-    #[redis_lock(key = "inner", ttl = TTL)]
-    async fn inner() -> Outcome {
-        std::future::pending().await
-    }
-    let (recorder, _installed) = Recorder::install();
-    let locks = LockManager::in_memory();
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_all().build().unwrap().block_on(async {
-        tokio::spawn(scope(&locks, unlocked_body(inner().boxed()).boxed()));
-        let is_held = async || !locks.snapshot().held.is_empty();
-        eventually("the lock is held", PATIENCE, is_held).await;
-        locks.shutdown(Duration::ZERO).await.unwrap_err();
-    });
-    let mut warnings = recorder.events();
-    warnings.retain(|event| event.level == tracing::Level::WARN);
-    let outcomes: Vec<_> = warnings.iter().map(|it| it.field("outcome")).collect();
-    assert_eq!(outcomes, ["body_unfinished"]);
-    let stored = runtime.build().unwrap().block_on(locks.inspect("inner"));
-    assert!(stored.unwrap().is_some());
 }

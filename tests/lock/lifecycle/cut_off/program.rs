@@ -1,4 +1,4 @@
-//! A program whose runtime stops during a write, in each way that the tests vary.
+//! A program whose work is dropped during a write, in each way that the tests vary.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -41,6 +41,10 @@ impl App {
         pending().await
     }
 
+    pub(super) async fn until_writing(&self) {
+        self.is_writing.notified().await;
+    }
+
     pub(super) async fn guard(&self, key: &str) -> Result<LockGuard, LockError> {
         self.locks.lock(key, TTL).await
     }
@@ -74,16 +78,32 @@ pub(super) async fn unlocked_body(work: Work) -> Outcome {
     work.await
 }
 
-/// The kinds of work that must run to their end.
+#[redis_lock(key = "function", ttl = TTL)]
+async fn plain_function(work: Work) -> Outcome {
+    work.await
+}
+
+#[redis_lock(key = "held", ttl = TTL, on_cancel = hold)]
+async fn holding_function(work: Work) -> Outcome {
+    work.await
+}
+
+/// The kinds of work that keep the guards inside them.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Owner {
     Request,
     Body,
     UnlockedBody,
+    Function,
+    HoldingFunction,
+    Run,
 }
 
 impl Owner {
-    pub(super) const ALL: [Self; 3] = [Self::Request, Self::Body, Self::UnlockedBody];
+    /// These move to a task if their caller leaves.
+    pub(super) const FINISHING: [Self; 3] = [Self::Request, Self::Body, Self::UnlockedBody];
+    /// These are dropped if their caller leaves.
+    pub(super) const DROPPED: [Self; 3] = [Self::Function, Self::HoldingFunction, Self::Run];
 
     /// Runs `work` inside this owner, with the program's manager in scope.
     pub(super) fn around(self, app: &App, work: Work) -> Work {
@@ -96,12 +116,21 @@ impl Owner {
             }
             Self::Body => scope(locks, locked_body(locks.clone(), work).boxed()),
             Self::UnlockedBody => scope(locks, unlocked_body(work).boxed()),
+            Self::Function => scope(locks, plain_function(work).boxed()),
+            Self::HoldingFunction => scope(locks, holding_function(work).boxed()),
+            Self::Run => scope(locks, locks.lock("block", TTL).run(work).boxed()),
         }
     }
 
-    /// Adds the owner's own key, which remains even without a shutdown.
+    /// Adds the owner's own key.
     pub(super) fn and_own_key<'a>(self, keys: &[&'a str]) -> Vec<&'a str> {
-        let own = matches!(self, Self::Body).then_some("body");
+        let own = match self {
+            Self::Request | Self::UnlockedBody => None,
+            Self::Body => Some("body"),
+            Self::Function => Some("function"),
+            Self::HoldingFunction => Some("held"),
+            Self::Run => Some("block"),
+        };
         keys.iter().copied().chain(own).collect()
     }
 }
@@ -117,18 +146,19 @@ enum Flavor {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setting {
     flavor: Flavor,
-    /// The caller has left before the program ends, so its work has moved to a task.
-    has_moved: bool,
+    /// The caller has left before the program ends, so its work was dropped or has moved to a task.
+    has_left: bool,
 }
 
 pub(super) fn settings() -> impl Iterator<Item = Setting> {
     [Flavor::CurrentThread, Flavor::MultiThread, Flavor::LocalSet]
         .into_iter()
-        .flat_map(|flavor| [false, true].map(|has_moved| Setting { flavor, has_moved }))
+        .flat_map(|flavor| [false, true].map(|has_left| Setting { flavor, has_left }))
 }
 
 pub(super) fn owners_and_settings() -> impl Iterator<Item = (Owner, Setting)> {
-    settings().flat_map(|setting| Owner::ALL.map(|owner| (owner, setting)))
+    let owners = Owner::FINISHING.into_iter().chain(Owner::DROPPED);
+    owners.flat_map(|owner| settings().map(move |setting| (owner, setting)))
 }
 
 /// The fields are dropped in order.
@@ -185,7 +215,7 @@ impl Program {
         self.block_on(async {
             tokio::select! {
                 ended = &mut task => panic!("the work ended before its write: {ended:?}"),
-                () = self.app.is_writing.notified() => {}
+                () = self.app.until_writing() => {}
                 () = clock::sleep(PATIENCE) => panic!("the work did not reach its write"),
             }
         });
@@ -195,14 +225,14 @@ impl Program {
     /// Like [`spawn`](Self::spawn), but the caller then leaves if the setting says so.
     pub(super) fn call(&self, work: Work) {
         let caller = self.spawn(work);
-        if self.setting.has_moved {
+        if self.setting.has_left {
             self.leave(caller);
         }
     }
 
     pub(super) fn leave(&self, caller: JoinHandle<Outcome>) {
         caller.abort();
-        assert!(self.block_on(caller).unwrap_err().is_cancelled());
+        self.block_on(caller).unwrap_err();
         // Lets the moved work run.
         self.block_on(tokio::task::yield_now());
     }
@@ -269,11 +299,10 @@ impl Exited {
     }
 }
 
-/// Runs `work` until it writes, calls `shutdown`, and exits.
+/// Runs `work` until it writes, and exits without a shutdown.
 pub(super) fn cut_off(setting: Setting, work: impl FnOnce(&App) -> Work) -> Exited {
     let program = Program::new(setting);
     program.call(work(&program.app));
-    program.shut_down();
     program.exit()
 }
 

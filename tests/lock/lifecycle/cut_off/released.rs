@@ -1,4 +1,4 @@
-//! The locks that the exit still releases.
+//! The locks that dropped work still releases.
 
 use std::sync::Arc;
 
@@ -8,11 +8,6 @@ use tests::proxy::{Command, Fault};
 use tokio::sync::Notify;
 
 use super::*;
-
-#[redis_lock(key = "release", ttl = TTL, on_cancel = release)]
-async fn with_release(work: Work) -> Outcome {
-    work.await
-}
 
 #[test]
 fn lock_with_on_cancel_release_is_released() {
@@ -59,7 +54,6 @@ fn waiting_call_leaves_the_queue() {
                 let app = app_in_work;
                 let other_process = patient().connect(&app.server.url()).await?;
                 drop(other_process.lock("busy", TTL).await?.detach());
-                // The shutdown does not fail a waiter of the second manager.
                 let waiter = app.second.lock("busy", TTL).wait(TTL).acquire();
                 let is_queued = async {
                     while !app.server.exists(QUEUE).await {}
@@ -80,27 +74,52 @@ fn waiting_call_leaves_the_queue() {
 }
 
 #[test]
-fn other_calls_and_guards_follow_their_own_on_cancel() {
+fn guard_outside_any_locked_work_is_released() {
     for setting in settings() {
-        let exited = cut_off(setting, |app| {
-            let work = app.write_under(&app.locks, "guard");
-            let work = app.locks.lock("run", TTL).run(work).boxed();
-            let work = attribute(with_hold(with_release(work).boxed()).boxed());
-            scope(&app.locks, work.boxed())
-        });
-        exited.assert_kept(&["hold"]);
+        cut_off(setting, |app| app.write_under(&app.locks, "guard")).assert_kept(&[]);
     }
 }
 
 #[test]
-fn caller_of_a_request_or_body_releases_its_own_lock() {
+fn guard_inside_a_body_with_on_cancel_release_is_released() {
+    for setting in settings() {
+        let exited = cut_off(setting, |app| {
+            let work = with_release(app.write_under(&app.locks, "guard"));
+            scope(&app.locks, work.boxed())
+        });
+        exited.assert_kept(&[]);
+    }
+}
+
+#[test]
+fn guard_of_the_caller_is_released() {
     for (owner, setting) in owners_and_settings() {
         let exited = cut_off(setting, |app| {
             let work = owner.around(app, app.write_under(&app.locks, "kept"));
-            app.locks.lock("caller", TTL).run(work).boxed()
+            let lock = app.locks.lock("caller", TTL);
+            Box::pin(async move {
+                let _guard = lock.await?;
+                work.await
+            })
         });
         exited.assert_kept(&owner.and_own_key(&["kept"]));
     }
+}
+
+/// The first release never reaches Redis, so the key remains unless it is sent again.
+#[test]
+fn call_whose_body_has_ended_is_released() {
+    assert_kept_in_each_owner(&[], async |app| {
+        let is_release = |command: &Command| command.is_script_on("lock:done");
+        let call = app.locks.lock("done", TTL).run(async {
+            app.proxy.next_where(is_release, Fault::SwallowRequest);
+            Outcome::Ok(())
+        });
+        tokio::select! {
+            outcome = call => panic!("the release has a reply: {outcome:?}"),
+            outcome = app.proxy.wait_for_where(is_release).then(|_| app.write()) => outcome,
+        }
+    });
 }
 
 /// The request has acquired no lock that protects it.
@@ -121,61 +140,47 @@ fn unprotected_request_releases_a_guard_that_it_was_given() {
     }
 }
 
-/// A test's runtime stops like this, and the next test expects free keys.
 #[test]
-fn locks_are_released_without_a_shutdown() {
+fn own_panic_releases_the_locks() {
     for (owner, setting) in owners_and_settings() {
         let program = Program::new(setting);
-        let app = &program.app;
-        let work = attribute(app.write_under(&app.second, "guard"));
-        program.call(owner.around(app, work.boxed()));
-        program.exit().assert_kept(&owner.and_own_key(&[]));
-    }
-}
-
-#[test]
-fn shutdown_of_an_unrelated_manager_keeps_no_lock() {
-    for (owner, setting) in owners_and_settings() {
-        let exited = cut_off(setting, |app| {
-            let mut only_second = app.clone();
-            only_second.locks = app.second.clone();
-            owner.around(&only_second, app.write_under(&app.second, "guard"))
-        });
-        exited.assert_kept(&owner.and_own_key(&[]));
-    }
-}
-
-#[test]
-fn give_up_after_releases_the_locks_during_a_shutdown() {
-    for setting in settings() {
-        let program = Program::new(setting);
-        let app = &program.app;
-        let layer = app.locks.layer().finish_on_cancel();
-        let work = attribute(app.write_under(&app.second, "guard"));
-        let caller = program.spawn(layer.give_up_after(Duration::ZERO).protect(work).boxed());
-        program.shut_down();
-        program.leave(caller);
-        program.block_on(app.locks.shutdown(PATIENCE)).unwrap();
+        let app = program.app.clone();
+        let fail = Arc::new(Notify::new());
+        let failed = Arc::clone(&fail).notified_owned();
+        let work = attribute(Box::pin(async move {
+            let _guard = app.guard("guard").await?;
+            tokio::select! {
+                outcome = app.write() => outcome,
+                () = failed => panic!("the work has a bug"),
+            }
+        }));
+        let work = owner.around(&program.app, work.boxed());
+        match owner {
+            Owner::Request | Owner::Body | Owner::UnlockedBody => program.call(work),
+            Owner::Function | Owner::HoldingFunction | Owner::Run => drop(program.spawn(work)),
+        }
+        fail.notify_one();
+        let shutdown = program.app.locks.shutdown(PATIENCE);
+        program.block_on(shutdown).unwrap();
         program.exit().assert_kept(&[]);
     }
 }
 
+/// Unlike an async block, `select` still owns its other future after a panic.
 #[test]
-fn panic_releases_the_locks_during_a_shutdown() {
-    for (owner, setting) in owners_and_settings() {
+fn panic_releases_a_guard_that_the_request_or_body_still_owns() {
+    for (owner, setting) in settings().flat_map(|it| Owner::FINISHING.map(|owner| (owner, it))) {
         let program = Program::new(setting);
         let app = &program.app;
         let fail = Arc::new(Notify::new());
         let failed = Arc::clone(&fail).notified_owned();
-        let write = attribute(app.write_under(&app.locks, "guard"));
-        let panics = failed.map(|()| panic!("the work has a bug"));
-        // Unlike an async block, this future still owns the locked call after the panic.
-        let work = select(write.boxed(), panics.boxed()).map(|first| first.factor_first().0);
+        let panics = failed.map(|()| panic!("the work has a bug")).boxed();
+        let work = select(app.write_under(&app.locks, "guard"), panics);
+        let work = work.map(|first| first.factor_first().0).boxed();
         program.call(match owner {
-            Owner::Request => protect(&app.locks, work.boxed()),
-            Owner::Body | Owner::UnlockedBody => owner.around(app, work.boxed()),
+            Owner::Request => protect(&app.locks, work),
+            _ => owner.around(app, work),
         });
-        program.shut_down();
         fail.notify_one();
         program.block_on(app.locks.shutdown(PATIENCE)).unwrap();
         program.exit().assert_kept(&[]);
@@ -220,5 +225,26 @@ fn guards_that_the_same_thread_drops_afterwards_are_released() {
             });
             exited.assert_kept(&owner.and_own_key(&["inner", "outer"]));
         }
+    }
+}
+
+/// One thread runs every task, so the one that has given up also drops the later guard.
+#[test]
+fn guard_that_the_same_thread_drops_after_give_up_after_is_released() {
+    for (panics, setting) in settings().flat_map(|it| [(false, it), (true, it)]) {
+        let program = Program::new(setting);
+        let app = program.app.clone();
+        let later = program.spawn(app.write_under(&app.locks, "later"));
+        let layer = app.second.layer().finish_on_cancel();
+        let write = app.write_under(&app.second, "kept");
+        let work = async move {
+            let _value = panics.then(|| PanicsOnDrop);
+            write.await
+        };
+        let request = layer.give_up_after(Duration::ZERO).protect(work);
+        program.leave(program.spawn(request.boxed()));
+        program.block_on(app.second.shutdown(PATIENCE)).unwrap();
+        program.leave(later);
+        program.exit().assert_kept(&["kept"]);
     }
 }

@@ -98,7 +98,7 @@ mod returned_nested_call {
     /// A pending nested call that a body returns.
     type NestedCall = Pin<Box<dyn Future<Output = Result<(), LockError>> + Send>>;
 
-    #[redis_lock(key = "order:<id>", ttl = "3s", manager = locks)]
+    #[redis_lock(key = "order:<id>", ttl = "3s", manager = locks, on_cancel = release)]
     async fn nested(locks: LockManager, id: u64) -> Result<(), LockError> {
         std::future::pending().await
     }
