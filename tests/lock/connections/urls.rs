@@ -1,5 +1,9 @@
 //! Each part of a connection URL either takes effect or causes an error.
 
+mod unencrypted;
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -79,6 +83,65 @@ async fn assert_rejected(cases: &[(&str, &str)]) {
         );
     }
     assert_eq!(proxy.accepted(), 0);
+}
+
+/// Asserts that every topology and every constructor rejects each query string, with an error that
+/// contains the expected texts, and that none opens a connection.
+async fn assert_rejected_everywhere(cases: &[(&str, &[&str])]) {
+    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let hosts = listeners
+        .each_ref()
+        .map(|listener| listener.local_addr().unwrap().to_string());
+    let all = hosts.join(",");
+    for (query, expected) in cases {
+        let check = |url: &str, result: Result<LockManager, LockError>| {
+            let error = result.err().unwrap_or_else(|| panic!("{url} was accepted"));
+            for text in *expected {
+                assert_explains(url, &error, text);
+            }
+            let kind = error.store_error().unwrap().kind();
+            assert_eq!(kind, StoreErrorKind::Configuration, "{url}");
+        };
+        for url in [
+            format!("redis://{}?{query}", hosts[0]),
+            format!("valkey://app@{}/?{query}", hosts[0]),
+            format!("redis+sentinel://{all}/locks?{query}"),
+            format!("redis+cluster://{all}?{query}"),
+            format!("redis+quorum://{all}?{query}"),
+        ] {
+            check(&url, LockManager::connect_lazy(&url));
+            check(&url, LockManager::connect(&url).await);
+        }
+        for position in 0..hosts.len() {
+            let mut urls = hosts.each_ref().map(|host| format!("redis://{host}"));
+            urls[position] = format!("{}?{query}", urls[position]);
+            let result = LockManager::builder().connect_quorum(&urls).await;
+            check(&urls[position], result);
+        }
+    }
+    for listener in listeners {
+        listener.set_nonblocking(true).unwrap();
+        assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    }
+}
+
+/// Asserts that every topology locks with each query string.
+async fn assert_accepted_everywhere(queries: &[&str]) {
+    let (server, node) = (RedisServer::start().await, start_single().await);
+    let sentinels = [ScriptedSentinel::start(server.port()).await];
+    let quorum = QuorumSet::start(3).await;
+    for url in [
+        server.url(),
+        url_of_scripted(&sentinels),
+        format!("redis+cluster://127.0.0.1:{}", node.port()),
+        quorum.url(),
+    ] {
+        for (index, query) in queries.iter().enumerate() {
+            let locks = connect(&format!("{url}?{query}")).await;
+            let guard = locks.lock(format!("order:{index}"), TTL).await.unwrap();
+            assert_eq!(guard.release().await, ReleaseOutcome::Released);
+        }
+    }
 }
 
 #[tokio::test]

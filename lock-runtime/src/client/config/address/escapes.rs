@@ -3,7 +3,7 @@
 //! The escapes are reported and not decoded. Processes that already run with such a URL lock in the
 //! database that it selects as it is written.
 
-use super::foreign::is_significant;
+use super::foreign::is_well_known;
 
 /// Both lists are in lower case.
 const AMPERSANDS: [&str; 5] = ["&amp;", "&#38;", "&#x26;", r"\u0026", r"\x26"];
@@ -29,7 +29,7 @@ pub(super) fn review(url: &str) -> Vec<String> {
             hidden.extend(name.map(|name| (name, escape, '=')));
         }
     }
-    hidden.retain(|(name, ..)| is_significant(name));
+    hidden.retain(|(name, ..)| is_well_known(name));
     let message = |(name, escape, plain)| {
         format!(
             "the option `{name}` in the Redis URL is ignored because of the HTML or JSON escape `{escape}`: write \

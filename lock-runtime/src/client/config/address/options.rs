@@ -3,10 +3,10 @@
 //! This module reads the options that the manager obeys, and collects the others for
 //! [`foreign`](super::foreign).
 
-use ::redis::ConnectionInfo;
+use ::redis::{ConnectionAddr, ConnectionInfo};
 use percent_encoding::percent_decode_str;
 
-use super::foreign::{Foreign, is_off, normalize};
+use super::foreign::{Encryption, Foreign, is_off, normalize};
 use super::{Kind, configuration, percent_decode};
 use crate::types::error::StoreError;
 
@@ -64,8 +64,9 @@ impl Query {
         server: &ConnectionInfo,
     ) -> Result<Vec<String>, StoreError> {
         let mut warnings = Vec::new();
+        let encryption = self.encryption(server);
         for option in &self.foreign {
-            warnings.extend(option.review(kind, server)?);
+            warnings.extend(option.review(kind, server, encryption)?);
         }
         let used = server.redis_settings();
         for (name, option, used) in [
@@ -79,6 +80,17 @@ impl Query {
             }
         }
         Ok(warnings)
+    }
+
+    fn encryption(&self, server: &ConnectionInfo) -> Encryption {
+        let is_declined =
+            self.data.tls == Some(false) || self.foreign.iter().any(Foreign::turns_tls_off);
+        match server.addr() {
+            ConnectionAddr::TcpTls { .. } => Encryption::Used,
+            ConnectionAddr::Tcp(..) if !is_declined => Encryption::Unstated,
+            _ if self.sentinel.tls == Some(true) => Encryption::Used,
+            _ => Encryption::Declined,
+        }
     }
 
     fn has_password(&self) -> bool {
@@ -156,7 +168,13 @@ impl Query {
     fn add_foreign(&mut self, name: &str, value: Option<&str>) {
         let is_flag = value.is_none();
         let value = value.unwrap_or_default();
-        let (value, rest) = value.split_once(SEPARATORS).unwrap_or((value, ""));
+        let rest = value.split_once(SEPARATORS).unwrap_or_default().1;
+        // The value of `ssl_verify = true` is not empty.
+        let value = value
+            .trim_start()
+            .split(SEPARATORS)
+            .next()
+            .unwrap_or_default();
         let option = Foreign {
             is_flag,
             ..self.foreign(name, value, false)

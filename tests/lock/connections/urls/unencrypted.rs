@@ -1,0 +1,114 @@
+//! Guarantee 8: a `redis://` URL whose options expect TLS never sends its password in clear text.
+
+use super::{assert_accepted_everywhere, assert_rejected, assert_rejected_everywhere};
+
+async fn assert_advise_tls(queries: &[&str]) {
+    let advice = &["rediss://", "`ssl=false`"][..];
+    let cases: Vec<_> = queries.iter().map(|query| (*query, advice)).collect();
+    assert_rejected_everywhere(&cases).await;
+}
+
+#[tokio::test]
+async fn option_that_requests_verification_is_rejected() {
+    assert_advise_tls(&[
+        "ssl_verify=true",
+        "rejectUnauthorized=true",
+        "tls[rejectUnauthorized]=true",
+        "ssl_cert_reqs=2",
+        "ssl_check_hostname=1",
+        "verify=yes",
+        "verify_peer=1",
+        "verify_peer_name=true",
+        "verify_mode=peer",
+        "verify_ssl=on",
+        "tls_verify=true",
+        "ssl_verify_mode=full",
+        "skip_verify=0",
+        "tls_skip_verify=false",
+        "insecure=false",
+        "tls_insecure=no",
+        "InsecureSkipVerify=false",
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn option_that_configures_tls_is_rejected() {
+    assert_advise_tls(&[
+        "ssl_ca_certs=ca.pem",
+        "ssl_certfile=client.pem",
+        "ssl_password=hunter2",
+        "tls_min_version=1.3",
+        "ca=ca.pem",
+        "cacert=ca.pem",
+        "ca_file=ca.pem",
+        "cert=client.pem",
+        "certfile=client.pem",
+        "keyfile=client.key",
+        // These values turn a switch off, as in `verifyPeer=CA` and `scheme=redis`.
+        "ca_path=/ca",
+        "sni=redis",
+        "servername=redis",
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn option_is_rejected_however_it_is_typed() {
+    assert_advise_tls(&[
+        "SSL-Verify=TRUE",
+        "ssl%5Fverify=%74rue",
+        "ssl_verify",
+        "ssl_verify = true",
+        "ssl_ca_certs= ca.pem",
+        "family=0& ssl_verify=true # production",
+        "timeout=5;ssl_verify=true",
+        "timeout=5,ssl_ca_certs=ca.pem",
+        "timeout=5?ssl_verify=true",
+        // An empty switch comes from a variable that is not set, so it does not turn TLS off.
+        "ssl=&ssl_verify=true",
+        "use_ssl=&ssl_verify=true",
+        "ssl_cert_reqs=none&ssl_ca_certs=ca.pem",
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn error_names_the_option_unless_it_may_be_part_of_the_password() {
+    assert_rejected_everywhere(&[
+        ("password=hunter2&ssl_verify=true", &["`ssl_verify`"]),
+        ("password=hunter2&ssl_ca_certs=ca.pem", &["`ssl_ca_certs`"]),
+        ("password=a&tlshunter2", &["`%26`", "rediss://"]),
+        ("password=a&tlshunter2=1", &["`%26`", "rediss://"]),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn tls_for_the_sentinels_alone_does_not_protect_the_primary() {
+    assert_rejected(&[
+        (
+            "redis+sentinel://:hunter2@HOST/locks?sentinel_tls=true&ssl_verify=true",
+            "rediss://",
+        ),
+        // The Sentinels would be verified against other roots than the URL names.
+        (
+            "redis+sentinel://HOST/locks?sentinel_tls=true&ssl=false&ssl_ca_certs=ca.pem",
+            "`LockManagerBuilder::tls`",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn url_that_turns_tls_off_or_leaves_the_option_unset_connects() {
+    assert_accepted_everywhere(&[
+        "ssl=false&ssl_verify=true&ssl_ca_certs=ca.pem",
+        "rejectUnauthorized=true&insecure=false&tls=0",
+        "ssl_verify=true&sslmode=disable",
+        "ssl_verify=false&rejectUnauthorized=0&insecure=true&skip_verify",
+        "ssl_verify=&insecure=&ssl_ca_certs=",
+        "ssl_ca_certs=None&ssl_validate_ocsp=False&ssl_handshake_timeout=5",
+    ])
+    .await;
+}
