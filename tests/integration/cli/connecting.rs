@@ -213,6 +213,36 @@ async fn error_messages_mention_command_line_flags_instead_of_the_rust_api() {
     }
 }
 
+/// Guarantees 1 and 8.
+#[tokio::test]
+async fn url_that_would_lose_its_tls_or_database_is_a_usage_error() {
+    let server = RedisServer::start().await;
+    let proxy = Proxy::start(server.port());
+    for (query, advice) in [
+        ("ssl_verify=true", "rediss://"),
+        ("ssl_ca_certs=ca.pem", "rediss://"),
+        ("family=0&amp;ssl=true", "`&amp;`"),
+        (r"family=0\u0026db=2", r"`\u0026`"),
+    ] {
+        let url = format!("redis://:s3cret@127.0.0.1:{}?{query}", proxy.port());
+        for arguments in [&["ls"][..], &["run", "job", "--", "echo", "started"]] {
+            let mut by_variable = redis_lock(&server, arguments);
+            by_variable.env("REDIS_URL", &url);
+            let by_flag = redis_lock(&server, &[&["--url", &url], arguments].concat());
+            for mut command in [by_variable, by_flag] {
+                let output = command.output().unwrap();
+                let errors = String::from_utf8_lossy(&output.stderr);
+                assert_eq!(output.status.code(), Some(2), "{query}: {errors}");
+                assert!(output.stdout.is_empty(), "{query}: {output:?}");
+                assert!(errors.contains(advice), "{query}: {errors}");
+                assert!(!errors.contains("s3cret"), "{query}: {errors}");
+                assert_names_no_rust(&errors);
+            }
+        }
+    }
+    assert_eq!(proxy.accepted(), 0);
+}
+
 /// Guarantee 8.
 #[tokio::test]
 async fn usage_errors_never_quote_a_password() {

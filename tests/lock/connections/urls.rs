@@ -1,5 +1,6 @@
 //! Each part of a connection URL either takes effect or causes an error.
 
+mod escapes;
 mod unencrypted;
 
 use std::io::ErrorKind;
@@ -11,7 +12,6 @@ use lock_runtime::{
     Credentials, LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind, Tls,
 };
 use tests::cluster::start_single;
-use tests::events::Recorder;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -227,52 +227,6 @@ async fn url_may_have_harmless_options_quotes_whitespace_or_a_comment() {
         ))
         .await,
     )
-    .await;
-}
-
-/// The URL keeps its meaning, so that an upgrade does not move a running fleet to another database.
-#[tokio::test]
-async fn option_hidden_by_an_html_or_json_escape_is_ignored_with_a_warning() {
-    let server = RedisServer::start().await;
-    for (query, expected) in [
-        ("family=0&amp;db=2", Some(("&amp;", "db"))),
-        ("family=0&amp;amp;db=2", Some(("&amp;", "db"))),
-        ("family=0&amp;ssl=true", Some(("&amp;", "ssl"))),
-        ("family=0&amp;password=hunter2", Some(("&amp;", "password"))),
-        (r"family=0\u0026db=2", Some((r"\u0026", "db"))),
-        (r"family=0\u0026use_tls", Some((r"\u0026", "use_tls"))),
-        (r"db\u003D2", Some((r"\u003d", "db"))),
-        ("db&#x3D;2", Some(("&#x3d;", "db"))),
-        ("family=0&amp;timeout=5", None),
-        (r"family=0\u0026hunter2=1", None),
-    ] {
-        let (events, _installed) = Recorder::install();
-        assert_locks_in(&format!("{}?{query}", server.url()), &server, 0).await;
-        let warnings: Vec<_> = events
-            .events()
-            .iter()
-            .filter(|event| event.field("outcome") == "ignored_option")
-            .map(|event| event.message.clone())
-            .collect();
-        let Some((escape, option)) = expected else {
-            assert_eq!(warnings, [""; 0], "{query}");
-            continue;
-        };
-        let names = |text: &str| [escape, option].map(|name| text.contains(&format!("`{name}`")));
-        assert!(
-            matches!(&warnings[..], [text] if names(text) == [true; 2] && !text.contains(SECRET)),
-            "{query}: {warnings:?}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn error_of_a_url_with_an_html_or_json_escape_names_the_escape() {
-    assert_rejected(&[
-        ("redis+cluster://HOST?family=0&amp;ssl=true", "`&amp;`"),
-        (r"redis://HOST?db=2\u0026password=hunter2", r"`\u0026`"),
-        ("redis://HOST?family=0&#38;db=2", "`&#38;`"),
-    ])
     .await;
 }
 

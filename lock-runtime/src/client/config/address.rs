@@ -22,6 +22,7 @@ use ::redis::{Client, ConnectionAddr, ConnectionInfo, ProtocolVersion};
 use percent_encoding::percent_decode_str;
 
 use crate::types::error::{StoreError, StoreErrorKind};
+use escapes::Escaped;
 use options::{Options, Query, conflict};
 
 const REDIS_PORT: u16 = 6379;
@@ -61,16 +62,20 @@ impl Address {
     /// on.
     pub(crate) fn parse(url: &str, warn: fn(&str)) -> Result<Self, StoreError> {
         let url = pasted::clean(url);
-        let escapes = escapes::review(&url);
-        let address = Self::parse_clean(&url, warn);
-        let address = address.map_err(|error| error.with_hint(escapes.first()))?;
-        for warning in escapes {
+        let parsed = Self::parse_clean(&url, false);
+        let (address, warnings) = match Escaped::find(&url) {
+            Some(escaped) => escaped.review(parsed)?,
+            None => parsed?,
+        };
+        for warning in warnings {
             warn(&warning);
         }
         Ok(address)
     }
 
-    fn parse_clean(url: &str, warn: fn(&str)) -> Result<Self, StoreError> {
+    /// Returns the address and the warnings. With `is_lenient`, a URL with several servers may have
+    /// the same unknown and unsupported options as a single-server URL.
+    fn parse_clean(url: &str, is_lenient: bool) -> Result<(Self, Vec<String>), StoreError> {
         let (scheme, rest) = url.split_once(':').unwrap_or_default();
         let (kind, tls) = parse_scheme(scheme).ok_or_else(|| pasted::not_a_url(url))?;
         let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -107,10 +112,9 @@ impl Address {
                 servers.first().ok_or_else(StoreError::no_servers)?
             }
         };
-        for warning in query.review(kind, server)? {
-            warn(&warning);
-        }
-        Ok(address)
+        let is_lenient = is_lenient || matches!(kind, Kind::Single | Kind::Unix);
+        let warnings = query.review(server, is_lenient)?;
+        Ok((address, warnings))
     }
 
     /// Returns the servers that the URL lists.

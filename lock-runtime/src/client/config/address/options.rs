@@ -60,13 +60,13 @@ impl Query {
     /// server.
     pub(super) fn review(
         &self,
-        kind: Kind,
         server: &ConnectionInfo,
+        is_lenient: bool,
     ) -> Result<Vec<String>, StoreError> {
         let mut warnings = Vec::new();
         let encryption = self.encryption(server);
         for option in &self.foreign {
-            warnings.extend(option.review(kind, server, encryption)?);
+            warnings.extend(option.review(server, encryption, is_lenient)?);
         }
         let used = server.redis_settings();
         for (name, option, used) in [
