@@ -9,6 +9,7 @@ mod inspecting;
 #[cfg(target_os = "linux")]
 mod killed_job;
 mod long_scans;
+mod missing_url;
 mod rm_subcommand;
 mod run_subcommand;
 mod scripting;

@@ -17,15 +17,9 @@ const DEFAULT_PREFIX: &str = "lock:";
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectionArgs {
     /// Connection URL: redis://, rediss://, unix://, redis+sentinel://, redis+cluster:// or
-    /// redis+quorum://
-    #[arg(
-        long,
-        env = "REDIS_URL",
-        hide_env_values = true,
-        global = true,
-        default_value = DEFAULT_URL
-    )]
-    url: String,
+    /// redis+quorum://. `run` requires it, and the other commands default to 127.0.0.1:6379
+    #[arg(long, env = "REDIS_URL", hide_env_values = true, global = true)]
+    url: Option<String>,
     /// Key prefix that the service's lock manager uses
     #[arg(long, global = true, default_value = DEFAULT_PREFIX)]
     prefix: String,
@@ -51,6 +45,24 @@ pub(crate) struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
+    fn url(&self) -> &str {
+        self.url.as_deref().unwrap_or(DEFAULT_URL)
+    }
+
+    /// Fails unless the user has named a server. With the default, each host would lock on its own
+    /// Redis, and all of them would run the job.
+    pub(crate) fn require_url(&self) -> Result<(), Failure> {
+        if self.url.as_ref().is_some_and(|url| !url.trim().is_empty()) {
+            return Ok(());
+        }
+        Err(Failure::Other(
+            EXIT_USAGE,
+            "`run` needs the URL of the Redis server that all hosts share: pass --url redis://host:6379, or set \
+             REDIS_URL (cron, systemd and sudo do not pass on your shell's variables)"
+                .to_owned(),
+        ))
+    }
+
     pub(crate) async fn connect(&self) -> Result<LockManager, Failure> {
         let mut builder = LockManager::builder().prefix(&*self.prefix).owner(owner());
         if let Some(timeout) = self.connect_timeout {
@@ -62,7 +74,7 @@ impl ConnectionArgs {
         if let Some(tls) = self.tls()? {
             builder = builder.tls(tls);
         }
-        Ok(builder.connect(&self.url).await?)
+        Ok(builder.connect(self.url()).await?)
     }
 
     /// Returns `None` if no TLS flag was given.
@@ -90,7 +102,7 @@ impl ConnectionArgs {
     /// The URL is elided because it can contain a password, and so is a value that cannot be quoted.
     pub(crate) fn to_flags(&self) -> String {
         let mut flags = Vec::new();
-        if !std::env::var("REDIS_URL").map_or(self.url == DEFAULT_URL, |url| url == self.url) {
+        if !std::env::var("REDIS_URL").map_or(self.url() == DEFAULT_URL, |url| url == self.url()) {
             flags.push("--url … ".to_owned());
         }
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
