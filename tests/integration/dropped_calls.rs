@@ -208,7 +208,7 @@ fn client_disconnects_from_axum_without_the_layer() {
 fn timeout_elapses() {
     assert_no_update_is_lost(|service| {
         let call = service.start(service.call());
-        service.run(async { drop(timeout(Duration::ZERO, call).await.unwrap_err()) });
+        service.run(async { assert!(timeout(Duration::ZERO, call).await.is_err()) });
     });
 }
 

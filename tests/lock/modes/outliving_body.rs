@@ -157,9 +157,10 @@ async fn assert_callers_can_leave(levels: [Level; 3]) {
         let found = observe(&locks, levels, ending).await;
         assert_eq!(found, expected, "{ending:?}: {case:?}");
         let is_kept = matches!(ending, Ending::BothAreDropped) && !levels[0].has("on_cancel");
-        if is_retained || is_freed && !is_kept {
+        let stays = is_retained || is_kept && is_covered;
+        if stays || is_freed {
             let is_free = lock_exclusive(&locks, "order").await.is_ok();
-            assert_eq!(is_free, is_freed, "{ending:?}: {case:?}");
+            assert_eq!(is_free, !stays, "{ending:?}: {case:?}");
         }
         let next = locks.lock("order", TTL).wait(RETENTION).await;
         assert!(next.is_ok(), "still renewed after {ending:?}: {case:?}");

@@ -235,13 +235,13 @@ fn guard_that_the_same_thread_drops_after_give_up_after_is_released() {
         let program = Program::new(setting);
         let app = program.app.clone();
         let later = program.spawn(app.write_under(&app.locks, "later"));
-        let layer = app.second.layer().finish_on_cancel();
+        let protection = app.second.layer().finish_on_cancel();
         let write = app.write_under(&app.second, "kept");
         let work = async move {
             let _value = panics.then(|| PanicsOnDrop);
             write.await
         };
-        let request = layer.give_up_after(Duration::ZERO).protect(work);
+        let request = protection.give_up_after(Duration::ZERO).protect(work);
         program.leave(program.spawn(request.boxed()));
         program.block_on(app.second.shutdown(PATIENCE)).unwrap();
         program.leave(later);

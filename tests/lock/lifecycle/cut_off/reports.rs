@@ -85,10 +85,10 @@ async fn advice_names_only_what_the_caller_can_write() {
         "`protect`",
         "`release_on_cancel()`",
     ];
-    let named = |event: &Event| names.map(|name| event.message.contains(name));
-    let named: Vec<_> = warnings(&recorder).iter().map(named).collect();
+    let mentions = |event: &Event| names.map(|name| event.message.contains(name));
+    let found: Vec<_> = warnings(&recorder).iter().map(mentions).collect();
     assert_eq!(
-        named,
+        found,
         [[true, true, false, false], [false, false, true, true]]
     );
 }
@@ -183,22 +183,25 @@ async fn unfinished_request_does_not_report_a_released_key_as_blocked() {
     assert_reported(&recorder, &[("request_unfinished", "first", None)]);
 }
 
-/// The timeout drops the first lock of a request that then returns.
+/// One function waits and then runs, and the waiter's warning must not use up its limit.
 #[tokio::test(start_paused = true)]
-async fn call_that_a_protected_handler_drops_is_logged_but_its_waiter_blocks_no_key() {
+async fn waiter_and_body_that_a_protected_handler_drops_are_both_logged() {
     locked!(first, ttl = TTL);
-    locked!(waiter, ttl = TTL, wait = TTL);
+    locked!(second, ttl = TTL, wait = TTL);
     let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
-    let _held = locks.lock("waiter", TTL).await.unwrap();
+    let held = locks.lock("second", TTL).await.unwrap();
     let handler = async {
         timeout(SECOND, first(hang())).await.unwrap_err();
-        timeout(SECOND, waiter(hang())).await.unwrap_err();
+        timeout(SECOND, second(hang())).await.unwrap_err();
+        held.release().await;
+        timeout(SECOND, second(hang())).await.unwrap_err();
         Ok(())
     };
     protect(&locks, handler.boxed()).await.unwrap();
     let reported = [
         ("body_cancelled", "first", ttl_minus(1)),
-        ("body_cancelled", "waiter", None),
+        ("body_cancelled", "second", None),
+        ("body_cancelled", "second", ttl_minus(1)),
     ];
     assert_reported(&recorder, &reported);
 }
