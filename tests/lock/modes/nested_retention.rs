@@ -1,83 +1,86 @@
-//! A nested call with `hold_at_least` retains every key of its lease, and warns if it has not
-//! requested all of them.
+//! Retention applies to every key of a lease. So a nested call with `hold_at_least` cannot re-enter
+//! if it would prolong that of keys which it has not requested (guarantee 7).
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, redis_lock, skip};
 use tests::events::Recorder;
-use tracing::Level;
+use tokio::time::sleep;
 
-use crate::support::{TTL, expect_busy, lock_exclusive};
+use crate::support::{TTL, backends, expect_busy, lock_exclusive};
 
 const SHOPS: [&str; 3] = ["shop:1", "shop:2", "shop:3"];
 
-#[redis_lock(key = "shop:<id>", ttl = "30s", hold_at_least = "20s", manager = locks)]
-async fn report(locks: &LockManager, id: u8) -> Result<u8, LockError> {
-    Ok(id)
+#[redis_lock(key = "shop:<id>", ttl = "30s", hold_at_least = "20s", or_else = skip, manager = locks)]
+async fn report(locks: &LockManager, id: u8, runs: &Cell<u8>) -> Result<(), LockError> {
+    runs.set(runs.get() + 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn call_in_a_batch_fails_and_no_job_is_skipped() {
+    let (events, _installed) = Recorder::install();
+    for backend in backends().await {
+        let (locks, runs) = (&backend.locks, Cell::new(0));
+        for id in [1, 2, 3] {
+            let batch = locks.lock_all(SHOPS, TTL);
+            let error = batch.run(report(locks, id, &runs)).await.unwrap_err();
+            assert_eq!(error.kind(), LockErrorKind::Reentrant, "{error}");
+            assert!(error.to_string().contains("`hold_at_least`"), "{error}");
+        }
+        assert_eq!(runs.get(), 0);
+        // Outside the batch, each job runs once.
+        for id in [1, 2, 3, 1, 2, 3] {
+            report(&backend.other_process, id, &runs).await.unwrap();
+        }
+        assert_eq!(runs.get(), 3);
+    }
+    let event = events.wait_for(|event| event.field("outcome") == "reentrant");
+    assert!(event.await.field("function").ends_with("::report"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn retaining_the_other_keys_of_a_batch_is_logged_once_a_minute() {
-    let (events, _installed) = Recorder::install();
-    let locks = LockManager::in_memory();
-    let warnings = || {
-        let mut events = events.events();
-        events.retain(|event| event.level == Level::WARN);
-        events
-    };
-
-    // The first has no other key, and the second retains its keys itself.
+async fn call_re_enters_if_it_has_all_keys_or_the_success_of_its_caller_decides() {
+    let (locks, runs) = (LockManager::in_memory(), Cell::new(0));
     for batch in [
         locks.lock("shop:1", TTL),
         locks.lock_all(SHOPS, TTL).hold_after_ok(TTL),
     ] {
-        batch.run(report(&locks, 1)).await.unwrap();
-        tokio::time::sleep(TTL * 2).await;
+        batch.run(report(&locks, 1, &runs)).await.unwrap();
+        expect_busy(lock_exclusive(&locks, "shop:1").await);
+        sleep(TTL * 2).await;
     }
-    assert!(warnings().is_empty(), "{:?}", warnings());
+    assert_eq!(runs.get(), 2);
 
-    for id in [1, 2, 3] {
-        let batch = locks.lock_all(SHOPS, TTL);
-        assert_eq!(batch.run(report(&locks, id)).await.unwrap(), id);
-        for shop in SHOPS {
-            expect_busy(lock_exclusive(&locks, shop).await);
-        }
-        tokio::time::sleep(Duration::from_secs(40)).await;
-    }
-    let warnings = warnings();
-    let fields = warnings
-        .iter()
-        .map(|event| ["outcome", "key", "repeated"].map(|name| event.field(name)));
-    assert_eq!(
-        fields.collect::<Vec<_>>(),
-        [
-            ["other_keys_retained", "lock:shop:1", "0"],
-            ["other_keys_retained", "lock:shop:3", "1"]
-        ]
-    );
-    assert!(warnings[0].field("function").ends_with("::report"));
-    assert!(warnings[0].field("held_function").contains(file!()));
+    let nested = locks.lock_all(SHOPS, TTL).hold_at_least(TTL);
+    let nested = nested.run(async { Ok::<_, LockError>(()) });
+    locks.lock_all(SHOPS, TTL).run(nested).await.unwrap();
+    expect_busy(lock_exclusive(&locks, "shop:3").await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn warning_is_logged_only_if_the_nested_call_prolongs_the_retention() {
+async fn call_fails_only_if_it_would_prolong_the_retention() {
+    // Another function, because the error of each is logged only once a minute.
     #[redis_lock(key = "shop:2", ttl = "30s", hold_at_least = "20s", manager = locks)]
-    async fn audit(locks: &LockManager) -> Result<(), LockError> {
+    async fn audit(locks: &LockManager, runs: &Cell<u8>) -> Result<(), LockError> {
+        runs.set(runs.get() + 1);
         Ok(())
     }
-    let (events, _installed) = Recorder::install();
-    // The caller's retention, the time before the nested call, and the number of warnings.
-    for (retention, delay, warnings) in [(60, 0, 0), (20, 0, 0), (25, 10, 1)] {
-        let locks = LockManager::in_memory();
+
+    // The caller's retention, and the time before the nested call.
+    for (retention, delay, is_allowed) in [(60, 0, true), (20, 0, true), (25, 10, false)] {
+        let (locks, runs) = (LockManager::in_memory(), Cell::new(0));
         let batch = locks.lock_all(SHOPS, TTL * 2);
         let batch = batch.hold_at_least(Duration::from_secs(retention));
         let body = async {
-            tokio::time::sleep(Duration::from_secs(delay)).await;
-            audit(&locks).await
+            sleep(Duration::from_secs(delay)).await;
+            audit(&locks, &runs).await
         };
-        batch.run(body).await.unwrap();
-        let mut events = events.events();
-        events.retain(|event| event.field("outcome") == "other_keys_retained");
-        assert_eq!(events.len(), warnings, "{retention} s");
+        let kind = batch.run(body).await.err().map(|error| error.kind());
+        assert_eq!(kind, (!is_allowed).then_some(LockErrorKind::Reentrant));
+        assert_eq!(runs.get(), u8::from(is_allowed), "{retention} s");
+        sleep(Duration::from_secs(retention - delay + 1)).await;
+        assert!(lock_exclusive(&locks, "shop:1").await.is_ok());
     }
 }

@@ -12,6 +12,7 @@ pub(crate) enum ReentryFault {
     MissingKeys,
     NotFenced,
     RetainsOtherKeys,
+    ProlongsOtherKeys,
     PastMaxHold,
     Abandoned,
     NotPolled,
@@ -27,6 +28,10 @@ impl ReentryFault {
             Self::NotFenced => "this call is `fenced`, but the caller's lease is not",
             Self::RetainsOtherKeys => {
                 "this call's `hold_after_ok` would retain the caller's other keys too"
+            }
+            Self::ProlongsOtherKeys => {
+                "this call's `hold_at_least` would retain the caller's other keys too; make the call before or after \
+                 the function that locks them"
             }
             Self::PastMaxHold => {
                 "this call needs a longer lease, but the caller's `max_hold` has elapsed"
