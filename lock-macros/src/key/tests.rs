@@ -73,7 +73,12 @@ fn a_key_becomes_a_call_for_each_part() {
         (
             "fn f(id: u8)",
             "<'#id'>:<id>",
-            "key.literal(\"#id\");key.literal(\":\");key.value::<1usize,_>(\"id\",&id);",
+            "key.quoted(\"#id\");key.literal(\":\");key.value::<1usize,_>(\"id\",&id);",
+        ),
+        (
+            "fn f(id: u8)",
+            "<'lock:'>order:<id>",
+            "key.quoted(\"lock:\");key.literal(\"order:\");key.value::<1usize,_>(\"id\",&id);",
         ),
         ("fn f()", "nightly {tag}", "key.literal(\"nightly{tag}\");"),
         (
