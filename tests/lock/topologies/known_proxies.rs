@@ -14,9 +14,11 @@ use super::proxies::lock_and_release;
 use crate::safety::conformance::{Managers, assert_conformance};
 
 const TTL: Duration = Duration::from_secs(30);
+pub(super) const ENVOY_HELLO: &str =
+    "%3\r\n+server\r\n+envoy-redis-proxy\r\n+proto\r\n:3\r\n+role\r\n+master";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Double {
+pub(crate) enum Double {
     /// Envoy 1.37 to 1.39, which forwards a `HELLO` without a version.
     Envoy,
     /// Envoy 1.40 with `protocol_version: RESP3`.
@@ -25,7 +27,7 @@ pub(super) enum Double {
     Codis,
 }
 
-const ALL: [Double; 4] = [
+pub(super) const ALL: [Double; 4] = [
     Double::Envoy,
     Double::EnvoyResp3,
     Double::Predixy,
@@ -33,14 +35,13 @@ const ALL: [Double; 4] = [
 ];
 
 impl Double {
-    pub(super) fn start(self, server: &RedisServer) -> Proxy {
-        let envoy_hello = "%3\r\n+server\r\n+envoy-redis-proxy\r\n+proto\r\n:3\r\n+role\r\n+master";
+    pub(crate) fn start(self, server: &RedisServer) -> Proxy {
         let (hello, client) = match self {
             Self::Envoy => (
                 "-NOPROTO unsupported protocol version",
                 "-ERR unknown command 'CLIENT', with args beginning with: SETINFO",
             ),
-            Self::EnvoyResp3 => (envoy_hello, "-ERR CLIENT subcommand is not supported"),
+            Self::EnvoyResp3 => (ENVOY_HELLO, "-ERR CLIENT subcommand is not supported"),
             Self::Predixy => (
                 "-ERR unknown command 'hello'",
                 "-ERR unknown command 'client'",
@@ -109,37 +110,6 @@ fn is_danger(event: &Event) -> bool {
 }
 
 #[tokio::test]
-async fn only_envoy_with_a_database_number_causes_a_warning() {
-    let server = RedisServer::start().await;
-    for (double, database) in ALL.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
-        let proxy = double.start(&server);
-        // The warning must not depend on it.
-        proxy.every("INFO", Fault::error("ERR unknown command 'INFO'"));
-        let (recorder, _guard) = Recorder::install();
-        let url = format!("{}/{database}", proxy.url());
-        lock_and_release(&patient().connect(&url).await.unwrap()).await;
-
-        let mut commands = proxy.commands().into_iter();
-        let has_selected = commands.any(|command| command.words() == ["SELECT", "1"]);
-        assert_eq!(has_selected, database == 1, "{double:?}");
-        let warnings: Vec<_> = recorder.events().into_iter().filter(is_danger).collect();
-        let expected = usize::from(double.is_envoy() && database == 1);
-        assert_eq!(warnings.len(), expected, "{double:?}: {warnings:?}");
-        for warning in warnings {
-            assert_eq!(warning.field("danger"), "envoy_database");
-            for advice in [
-                "use database 0",
-                "prefix",
-                "stop all processes",
-                "restart Envoy while they are stopped",
-            ] {
-                assert!(warning.message.contains(advice), "{}", warning.message);
-            }
-        }
-    }
-}
-
-#[tokio::test]
 async fn unsafe_settings_are_reported_behind_each_proxy() {
     let options = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
     let server = RedisServer::start_with(&options).await;
@@ -158,15 +128,6 @@ async fn unsafe_settings_are_reported_behind_each_proxy() {
             assert!(warning.message.contains(advice), "{}", warning.message);
         }
     }
-}
-
-#[tokio::test]
-async fn missing_password_for_envoy_fails_the_connect() {
-    let server = RedisServer::start().await;
-    let envoy = Proxy::start(server.port());
-    envoy.every("*", Fault::error("NOAUTH Authentication required."));
-    let error = patient().connect(&envoy.url()).await.unwrap_err();
-    assert!(error.to_string().contains("NOAUTH"), "{error}");
 }
 
 /// The handshake has not tried a script, so the first release is the first to find out.

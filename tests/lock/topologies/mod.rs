@@ -4,6 +4,7 @@
 mod cluster;
 mod cluster_faults;
 mod distant_proxy;
+mod envoy_database;
 mod failover;
 mod foreign_cluster;
 mod hash_tags;

@@ -14,6 +14,7 @@ use crate::client::config::KnownProxy;
 use crate::client::error;
 use crate::client::script::{NO_OP, ScriptForm};
 use crate::client::script_access::probe;
+use crate::types::error::{StoreError, StoreErrorKind};
 
 /// Records a proxy that the replies to a greeting reveal.
 pub(super) fn note_greeting(health: &Health, replies: &[RedisResult<Value>], sent: Instant) {
@@ -35,11 +36,31 @@ pub(super) async fn recognize(connection: &Pipeliner) -> RedisResult<Option<Know
     if health.proxy.get().is_none() && health.tracking.is_none() {
         let sent = Instant::now();
         let replies = connection.query_all(vec![probe(&NO_OP, ScriptForm::Text, None)]);
-        if matches!(&replies.await?[..], [Err(error)] if error::is_envoy_arity(error)) {
-            note(health, KnownProxy::Envoy, sent);
+        match replies.await?.pop() {
+            Some(Err(error)) if error::is_envoy_arity(&error) => {
+                note(health, KnownProxy::Envoy, sent)
+            }
+            // Envoy would give this reply too, and no lock could work.
+            Some(Err(error)) if error.code() == Some("NOAUTH") => return Err(error),
+            _ => {}
         }
     }
     Ok(health.proxy.get().copied())
+}
+
+/// Fails if the connection is known to lead to Envoy, which forwards `SELECT` on connections that its
+/// clients share, and does not repeat it on new ones.
+pub(super) fn check_select(health: &Health, database: i64) -> Result<(), StoreError> {
+    if health.proxy.get() != Some(&KnownProxy::Envoy) {
+        return Ok(());
+    }
+    let text = format_args!(
+        "the URL selects database {database} behind Envoy, which would apply that to its other clients too and return \
+         to database 0 when it reconnects to Redis, so a held lock could be granted again; use database 0 and a \
+         separate .prefix(…). If processes have used this URL, stop them all first, and restart Envoy while they are \
+         stopped. Its other clients then no longer see what they wrote to database {database}"
+    );
+    Err(StoreError::new(StoreErrorKind::Configuration, text))
 }
 
 /// Also records the round trip, because the short handshake has no other.
