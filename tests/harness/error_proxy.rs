@@ -36,14 +36,15 @@ pub(crate) struct ErrorProxy {
 }
 
 impl ErrorProxy {
-    /// Starts a proxy for the loopback port `target`.
-    pub(crate) fn start(target: u16) -> Self {
+    /// Starts a proxy for the loopback port `target`. The library recognizes it only if it
+    /// `is_envoy`.
+    pub(crate) fn start(target: u16, is_envoy: bool) -> Self {
         let port = free_port();
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port));
         let listener = listener.expect("the proxy's port is free");
         let traffic = Arc::default();
         let (stop, stopped) = oneshot::channel();
-        let proxy = listen(listener, target, Arc::clone(&traffic));
+        let proxy = listen(listener, target, is_envoy, Arc::clone(&traffic));
         thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("the proxy's runtime starts");
@@ -70,6 +71,7 @@ impl ErrorProxy {
 async fn listen(
     listener: std::net::TcpListener,
     target: u16,
+    is_envoy: bool,
     traffic: Arc<Mutex<Traffic>>,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
@@ -77,11 +79,16 @@ async fn listen(
     loop {
         let (client, _) = listener.accept().await?;
         lock(&traffic).connections += 1;
-        tokio::spawn(serve(client, target, Arc::clone(&traffic)));
+        tokio::spawn(serve(client, target, is_envoy, Arc::clone(&traffic)));
     }
 }
 
-async fn serve(mut client: TcpStream, target: u16, traffic: Arc<Mutex<Traffic>>) -> io::Result<()> {
+async fn serve(
+    mut client: TcpStream,
+    target: u16,
+    is_envoy: bool,
+    traffic: Arc<Mutex<Traffic>>,
+) -> io::Result<()> {
     client.set_nodelay(true)?;
     let (mut from_client, mut to_client) = client.split();
     let (upstream, requests) = mpsc::unbounded_channel();
@@ -98,6 +105,9 @@ async fn serve(mut client: TcpStream, target: u16, traffic: Arc<Mutex<Traffic>>)
                 expect.send((Instant::now() + TIMEOUT, reply)).ok();
                 if request.args[0].eq_ignore_ascii_case(b"HELLO") {
                     sender.send(b"-ERR unknown command 'HELLO'\r\n".into()).ok();
+                } else if is_envoy && matches!(&request.args[..], [name, _, _] if name == b"EVAL") {
+                    let arity = b"-wrong number of arguments for 'EVAL' command\r\n";
+                    sender.send(arity.into()).ok();
                 } else {
                     upstream.send((bytes, sender)).ok();
                 }

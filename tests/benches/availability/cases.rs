@@ -11,7 +11,8 @@ pub(crate) fn is_documented(case: &str, miss: &str) -> bool {
     let is_slower = ["late recovery", "commands per call", "bytes per call"].contains(&miss);
     let stays_overloaded = ["no recovery", "orphans after cleanup"].contains(&miss);
     match case {
-        "error-proxy/stall-3s-readers" => is_slower,
+        "error-proxy/slowdown-5s-two-keys" => miss == "bytes per call",
+        "error-proxy/slowdown-5s-two-keys-busier" | "error-proxy/stall-3s-readers" => is_slower,
         "error-proxy/stall-3s-readers-busier" => is_slower || stays_overloaded,
         _ => false,
     }
@@ -105,9 +106,16 @@ fn behind_an_error_proxy() -> Vec<(&'static str, Scenario)> {
         capacity,
         ..new(Stall, 3)
     };
+    let two_keys = |rate| Scenario {
+        has_two_keys: true,
+        rate,
+        ..new(Slowdown(0.25), 5)
+    };
     vec![
         ("error-proxy/restart-5s", new(Restart, 5)),
         ("error-proxy/slowdown-5s", new(Slowdown(0.25), 5)),
+        ("error-proxy/slowdown-5s-two-keys", two_keys(50)),
+        ("error-proxy/slowdown-5s-two-keys-busier", two_keys(75)),
         ("error-proxy/stall-3s-readers", readers(200.0)),
         ("error-proxy/stall-3s-readers-busier", readers(110.0)),
     ]

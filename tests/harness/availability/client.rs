@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::Calls;
 use super::control::Control;
+use super::{Calls, Scenario};
 
 /// The ttl of each call's lock. It is longer than `Scenario::observation`, so an orphaned key
 /// cannot expire before it is counted.
@@ -34,7 +35,10 @@ pub(super) enum Renewed {
 
 impl Client {
     /// Acquires the lock, holds it briefly and releases it. Returns whether the lock was acquired.
-    pub(super) async fn call(&self, key: &str, calls: Calls) -> bool {
+    pub(super) async fn call(&self, key: &str, scenario: &Scenario) -> bool {
+        let calls = scenario.calls;
+        let mut keys = vec![key.to_owned()];
+        keys.extend(scenario.has_two_keys.then(|| format!("{key}:second")));
         let (wait, body) = match calls {
             Calls::Plain => (Duration::ZERO, BODY),
             Calls::Waiting => (WAIT, BODY),
@@ -43,14 +47,16 @@ impl Client {
         };
         match self {
             Self::Control(control) => {
-                let Some(claim) = control.acquire(key, TTL, wait).await else {
-                    return false;
-                };
-                sleep(body).await;
-                control.release(&claim).await;
+                let claims = join_all(keys.iter().map(|key| control.acquire(key, TTL, wait))).await;
+                let is_granted = claims.iter().all(Option::is_some);
+                if is_granted {
+                    sleep(body).await;
+                }
+                join_all(claims.iter().flatten().map(|claim| control.release(claim))).await;
+                is_granted
             }
             Self::Library(locks) => {
-                let request = locks.lock(key, TTL);
+                let request = locks.lock_all(keys, TTL);
                 let request = if calls == Calls::Reading {
                     request.shared()
                 } else {
@@ -66,9 +72,9 @@ impl Client {
                 };
                 sleep(body).await;
                 guard.release().await;
+                true
             }
         }
-        true
     }
 
     pub(super) async fn hold(&self, key: &str, ttl: Duration) -> Option<Renewed> {

@@ -66,7 +66,7 @@ impl Deployment {
         let error_proxies = proxies
             .iter()
             .filter(|_| scenario.has_error_proxy)
-            .map(|proxy| ErrorProxy::start(proxy.port()))
+            .map(|proxy| ErrorProxy::start(proxy.port(), scenario.has_two_keys))
             .collect();
         Self {
             error_proxies,

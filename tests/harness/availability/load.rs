@@ -165,7 +165,7 @@ async fn offer(
         });
         let history = Arc::clone(&history);
         calls.spawn(async move {
-            let succeeded = client.call(&name_of(key), scenario.calls).await;
+            let succeeded = client.call(&name_of(key), &scenario).await;
             let call = &mut lock(&history).0[number];
             call.succeeded = succeeded;
             call.ended = Some(Instant::now());

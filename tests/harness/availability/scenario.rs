@@ -70,6 +70,9 @@ pub struct Scenario {
     pub rate: u32,
     /// The kind of call.
     pub calls: Calls,
+    /// Each call locks a second key. The hand-written lock sends one `SET NX` and one release for each
+    /// key. An error proxy then poses as Envoy, so that the library confirms the keys.
+    pub has_two_keys: bool,
     /// The number of renewed leases that are held throughout the run.
     pub leases: u32,
     /// The ttl of the renewed leases.
@@ -97,6 +100,7 @@ impl Scenario {
             managers: 10,
             rate: 300,
             calls: Calls::Plain,
+            has_two_keys: false,
             leases: 0,
             lease_ttl: Duration::from_secs(15),
             fault,

@@ -12,6 +12,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
 use crate::safety::conformance::{Managers, assert_conformance};
+use crate::topologies::known_proxies::Double;
 
 const PAGE: &str = include_str!("../../../lock-runtime/docs/redis-acl.md");
 
@@ -77,6 +78,26 @@ async fn documented_acl_suffices_on_a_single_server() {
     let server = [RedisServer::start().await];
     create_user(&server, &[]).await;
     assert_conformance(&managers(patient, &as_user(&server[0].url())).await).await;
+    assert_nothing_denied(&server).await;
+}
+
+/// The keys of a multi-key lock are confirmed there.
+#[tokio::test]
+async fn documented_acl_suffices_behind_a_proxy() {
+    let server = [RedisServer::start().await];
+    server[0].call::<()>(&acl_under("Exclusive locks")).await;
+    let envoy = Double::Envoy.start(&server[0]);
+    let locks = patient().connect(&as_user(&envoy.url())).await.unwrap();
+    let both = || locks.lock_all(["a", "b"], PATIENCE);
+    let released = both().await.unwrap().release().await;
+    assert_eq!(released, ReleaseOutcome::Released);
+
+    let more = acl_under("Read locks, semaphores and fencing");
+    server[0].call::<()>(&more).await;
+    for request in [both().shared(), both().permits(2)] {
+        let released = request.await.unwrap().release().await;
+        assert_eq!(released, ReleaseOutcome::Released);
+    }
     assert_nothing_denied(&server).await;
 }
 

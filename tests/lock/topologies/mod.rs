@@ -3,13 +3,13 @@
 
 mod cluster;
 mod cluster_faults;
+mod confirmation;
 mod distant_proxy;
 mod envoy_database;
 mod failover;
 mod foreign_cluster;
-mod hash_tags;
 mod idle_connections;
-mod known_proxies;
+pub(crate) mod known_proxies;
 mod kvrocks;
 mod managed;
 pub(crate) mod proxies;
@@ -19,3 +19,4 @@ pub(crate) mod replicas;
 mod sentinel;
 mod sentinel_reset;
 mod shard_probes;
+mod sharding_proxy;

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::net::TcpStream;
 use std::process::Command;
+use std::slice;
 use std::time::Duration;
 
 use lock_runtime::{LockManager, ReleaseOutcome, StoreErrorKind};
@@ -17,8 +18,8 @@ use crate::safety::conformance::{Managers, assert_conformance};
 
 const TTL: Duration = Duration::from_secs(30);
 
-/// A twemproxy process in front of one server. If it is not installed, `tests/run.sh` leaves out the
-/// tests with `through_twemproxy` in their names.
+/// A twemproxy process. If it is not installed, `tests/run.sh` leaves out the tests with
+/// `through_twemproxy` in their names.
 pub(crate) struct Twemproxy {
     pub(crate) port: u16,
     _process: Process,
@@ -27,16 +28,25 @@ pub(crate) struct Twemproxy {
 
 impl Twemproxy {
     pub(crate) async fn start(server: &RedisServer, password: Option<&str>) -> Self {
+        let auth = password.map(|password| format!("  redis_auth: {password}\n"));
+        Self::start_with(slice::from_ref(server), &auth.unwrap_or_default()).await
+    }
+
+    /// `settings` are indented lines of the pool's configuration.
+    pub(super) async fn start_with(shards: &[RedisServer], settings: &str) -> Self {
         let port = free_port();
         let directory = temp_dir();
-        let auth = password
-            .map(|password| format!("  redis_auth: {password}\n"))
-            .unwrap_or_default();
         let config = directory.path().join("nutcracker.yml");
-        let servers = format!("  servers:\n    - 127.0.0.1:{}:1\n", server.port());
+        // twemproxy orders the shards by name, so the names make routing independent of the ports.
+        let line = |(at, shard): (_, &RedisServer)| {
+            format!("    - 127.0.0.1:{}:1 shard{at}\n", shard.port())
+        };
+        let servers: String = shards.iter().enumerate().map(line).collect();
         fs::write(
             &config,
-            format!("locks:\n  listen: 127.0.0.1:{port}\n  redis: true\n{auth}{servers}"),
+            format!(
+                "locks:\n  listen: 127.0.0.1:{port}\n  redis: true\n{settings}  servers:\n{servers}"
+            ),
         )
         .unwrap();
         // Only root can write to the default log file.

@@ -1,0 +1,96 @@
+//! Confirms a multi-key grant behind a proxy.
+//!
+//! A proxy routes a script by its first key, and may rewrite only that key. The script can
+//! therefore write the other keys where no other caller looks for them. So each of them is checked
+//! with a separate request, which the proxy treats like any other caller's request for that key.
+//!
+//! The lease still starts with the acquire request, so the confirmation is part of it.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, try_join_all};
+
+use super::command::LockCommand;
+use super::{RedisBackend, reply};
+use crate::backend::{InDoubt, LockTarget, SentRequest, Settled, request_id};
+use crate::client::request_log::Unlogged;
+use crate::client::timeout::Deadline;
+use crate::types::error::{Retry, StoreError, StoreErrorKind};
+use crate::util::collections::OneOrMany;
+
+/// Stands for a grant in its token's record until it is confirmed, so that it is undone after a
+/// cancellation or an error.
+struct Unconfirmed;
+
+static UNCONFIRMED: LazyLock<Arc<dyn SentRequest>> = LazyLock::new(|| Arc::new(Unconfirmed));
+
+impl SentRequest for Unconfirmed {
+    fn settle<'a>(&'a self, _: &'a LockTarget, _: Duration) -> BoxFuture<'a, Settled> {
+        Box::pin(async { Settled::Answered })
+    }
+}
+
+impl RedisBackend {
+    /// Fails unless every caller will find the keys that have just been granted. After an error, they
+    /// have been released or are left to the cleanup of `in_doubt`.
+    pub(super) async fn confirm(
+        &self,
+        target: &LockTarget,
+        in_doubt: &InDoubt,
+    ) -> Result<(), StoreError> {
+        let id = request_id(&UNCONFIRMED);
+        // This grant includes an earlier one whose confirmation has failed.
+        in_doubt.answered(id);
+        if in_doubt.sent(Arc::clone(&UNCONFIRMED)).is_err() {
+            // The quorum has closed the acquisition, and only needs the grant to release it.
+            return Ok(());
+        }
+        let (others, deadline) = (&target.keys[1..], self.client.deadline());
+        let checks = others.iter().map(|key| self.holds(target, key, deadline));
+        let held = try_join_all(checks).await.inspect_err(|error| {
+            // After a proxy's timeout, an immediate undo would keep a slow server overloaded.
+            if error.kind() == StoreErrorKind::Refused {
+                in_doubt.failed();
+            }
+        })?;
+        let Some(missing) = held.iter().position(|held| !held) else {
+            in_doubt.answered(id);
+            return Ok(());
+        };
+        // A delayed release would delete the keys of a later grant, so the token is used up.
+        in_doubt.close();
+        let release = LockCommand::release(target, Duration::ZERO);
+        let released = self.execute(release, &InDoubt::default()).await;
+        let released =
+            released.map_err(|error| StoreError::from(error).with_retry(Retry::Never))?;
+        let lost = reply::parse_release(&released.value)?;
+        in_doubt.answered(id);
+        // The release takes the same route as the grant. If it finds every key, none was lost.
+        Err(match lost {
+            None => StoreError::misplaced_key(&others[missing]),
+            Some(_) => StoreError::new(
+                StoreErrorKind::TooLate,
+                "the lock was granted, but a key expired or was lost before it was confirmed",
+            ),
+        })
+    }
+
+    /// Returns `true` if a request for `key` alone finds the target's token.
+    async fn holds(
+        &self,
+        target: &LockTarget,
+        key: &Arc<str>,
+        deadline: Deadline,
+    ) -> Result<bool, StoreError> {
+        let alone = LockTarget {
+            keys: OneOrMany::from_buf([Arc::clone(key)]),
+            token: Arc::clone(&target.token),
+            ..*target
+        };
+        let check = LockCommand::confirm(&alone);
+        // It changes nothing, so it needs no cleanup.
+        let reply = self.client.execute(&check, &Unlogged, &[], deadline).await;
+        reply::parse_held(reply.map(|reply| reply.value))
+    }
+}

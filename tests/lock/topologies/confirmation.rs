@@ -1,0 +1,327 @@
+//! The requests that confirm the keys of a multi-key lock behind a proxy, and faults during them.
+//! The proxies are doubles with one server. `sharding_proxy` has real shards.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use lock_runtime::{
+    LockError, LockErrorKind, LockManager, LockManagerBuilder, LockRequest, ReleaseOutcome,
+    StoreErrorKind,
+};
+use tests::managers::patient;
+use tests::proxy::{Command, Fault, Proxy};
+use tests::quorum::{QuorumSet, url_through};
+use tests::server::RedisServer;
+use tests::{PATIENCE, eventually};
+use tokio::time::sleep;
+
+use super::known_proxies::{ALL, Double, ENVOY_HELLO};
+use super::proxies::lock_and_release;
+use crate::support::{TTL, lock_all};
+
+pub(super) type Mode = fn(LockRequest) -> LockRequest;
+
+pub(super) const MODES: [Mode; 3] = [
+    |request| request,
+    LockRequest::shared,
+    |request| request.permits(1),
+];
+const KEYS: [&str; 3] = ["a", "b", "c"];
+const PROXY_TIMEOUT: &str = "upstream failure";
+
+/// Matches a script that has only this key.
+fn confirms(key: &'static str) -> impl Fn(&Command) -> bool + Copy {
+    move |command| command.is_script_on(key) && command.args[2] == b"1"
+}
+
+/// Matches the release of all of [`KEYS`].
+fn is_release(command: &Command) -> bool {
+    command.is_script_on("lock:a") && command.args.len() == 8
+}
+
+/// The reply of a shard that does not have the key.
+fn not_found() -> Fault {
+    Fault::Reply(b":0\r\n".into())
+}
+
+struct Scene {
+    server: RedisServer,
+    proxy: Proxy,
+    locks: LockManager,
+    has_run: AtomicBool,
+}
+
+impl Scene {
+    async fn start(builder: LockManagerBuilder) -> Self {
+        let server = RedisServer::start().await;
+        server.load_scripts().await;
+        let proxy = Double::Envoy.start(&server);
+        let locks = builder.connect(&proxy.url()).await.unwrap();
+        Self {
+            server,
+            proxy,
+            locks,
+            has_run: AtomicBool::new(false),
+        }
+    }
+
+    async fn call(&self, mode: Mode, ttl: Duration) -> Result<(), LockError> {
+        let body = async {
+            self.has_run.store(true, Ordering::SeqCst);
+            Ok(())
+        };
+        mode(self.locks.lock_all(KEYS, ttl)).run(body).await
+    }
+
+    /// Polls the call until the proxy has received a matching request.
+    async fn poll_until(&self, call: impl Future, wanted: impl Fn(&Command) -> bool) {
+        tokio::select! {
+            _ = call => panic!("the call has ended"),
+            _ = self.proxy.wait_for_where(wanted) => {}
+        }
+    }
+
+    async fn assert_undone(&self) {
+        let is_empty = async || self.server.keys("*").await.is_empty();
+        eventually("no key remains", PATIENCE, is_empty).await;
+        assert!(!self.has_run.load(Ordering::SeqCst));
+    }
+}
+
+#[track_caller]
+fn assert_unavailable(result: Result<(), LockError>, cause: StoreErrorKind) {
+    let error = result.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
+    assert_eq!(error.store_error().unwrap().kind(), cause, "{error}");
+}
+
+/// Returns the number of commands that acquire and release these keys.
+async fn count_commands(locks: &LockManager, proxy: &Proxy, keys: &[&str]) -> usize {
+    proxy.take_commands();
+    let guard = lock_all(locks, keys).await.unwrap();
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
+    locks.shutdown(PATIENCE).await.unwrap();
+    let commands = proxy.commands().into_iter();
+    commands.filter(Command::is_about_a_lock).count()
+}
+
+#[tokio::test]
+async fn only_further_keys_behind_a_proxy_cost_a_command() {
+    let server = RedisServer::start().await;
+    server.load_scripts().await;
+    let direct = ["", "?protocol=2"].map(|query| (Proxy::start(server.port()), query, 2));
+    let proxied = ALL.map(|double| (double.start(&server), "", 4));
+    for (proxy, query, for_three_keys) in direct.into_iter().chain(proxied) {
+        for (keys, expected) in [(&KEYS[..1], 2), (&KEYS, for_three_keys)] {
+            let locks = patient().connect(&(proxy.url() + query)).await.unwrap();
+            assert_eq!(count_commands(&locks, &proxy, keys).await, expected);
+        }
+    }
+}
+
+/// Guarantee 1: Envoy's `remove_prefix` rewrites only the first key of a script.
+#[tokio::test]
+async fn key_that_is_not_found_alone_is_rejected_behind_each_proxy() {
+    let server = RedisServer::start().await;
+    let mut proxies = Vec::from(ALL.map(|double| double.start(&server)));
+    // A proxy that also forwards subscriptions, with which readers could use the wait queue.
+    let subscribing = Proxy::start(server.port());
+    let hello = format!("{ENVOY_HELLO}\r\n").into_bytes();
+    subscribing.every("HELLO", Fault::ReplaceReply(hello));
+    proxies.push(subscribing);
+    for proxy in proxies {
+        proxy.every_where(confirms("lock:c"), not_found());
+        let locks = patient().connect(&proxy.url()).await.unwrap();
+        for mode in MODES {
+            let error = mode(locks.lock_all(KEYS, TTL)).await.unwrap_err();
+            assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
+            assert_eq!(server.keys("*").await, [""; 0]);
+        }
+    }
+}
+
+/// Guarantee 1: two connections to one address can take different paths.
+#[tokio::test]
+async fn direct_connection_does_not_exempt_one_through_a_proxy() {
+    let scene = Scene::start(patient()).await;
+    scene.proxy.clear_faults();
+    let (accepted, locks) = (scene.proxy.accepted(), scene.locks.clone());
+    let on_another_runtime = move || {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(lock_and_release(&locks));
+    };
+    let other = tokio::task::spawn_blocking(on_another_runtime);
+    other.await.unwrap();
+    assert!(scene.proxy.accepted() > accepted);
+    assert_eq!(count_commands(&scene.locks, &scene.proxy, &KEYS).await, 4);
+}
+
+/// Guarantee 3.
+#[tokio::test]
+async fn cancelled_call_leaves_no_key() {
+    for mode in MODES {
+        let scene = Scene::start(patient()).await;
+        let last = confirms("lock:c");
+        scene.proxy.next_where(last, Fault::HoldRequest);
+        scene.poll_until(scene.call(mode, TTL), last).await;
+        scene.proxy.release();
+        scene.assert_undone().await;
+    }
+}
+
+/// Guarantee 3, on each server.
+#[tokio::test]
+async fn cancelled_call_leaves_no_key_on_a_quorum() {
+    let quorum = QuorumSet::start(3).await;
+    let servers = quorum.servers().iter();
+    let proxies = Vec::from_iter(servers.map(|server| Double::Envoy.start(server)));
+    let locks = patient().connect(&url_through(&proxies)).await.unwrap();
+    for proxy in &proxies {
+        proxy.next_where(confirms("lock:c"), Fault::HoldRequest);
+    }
+    let all_confirm = async {
+        for proxy in &proxies {
+            proxy.wait_for_where(confirms("lock:c")).await;
+        }
+    };
+    tokio::select! {
+        result = lock_all(&locks, &KEYS) => panic!("{result:?}"),
+        () = all_confirm => {}
+    }
+    proxies.iter().for_each(Proxy::release);
+    let is_empty = async || quorum.count("lock:a").await + quorum.count("lock:c").await == 0;
+    eventually("no key remains", PATIENCE, is_empty).await;
+}
+
+/// Guarantee 3: the release of a rejected call is itself in doubt.
+#[tokio::test]
+async fn rejected_call_leaves_no_key_if_its_release_fails() {
+    let scene = Scene::start(patient()).await;
+    scene.proxy.every_where(confirms("lock:b"), not_found());
+    let failure = Fault::error("LOADING Redis is loading the dataset in memory");
+    scene.proxy.next_where(is_release, failure);
+    // A retry with the same token could lose its keys to that release.
+    let result = scene.call(|request| request.wait(PATIENCE), TTL).await;
+    assert_unavailable(result, StoreErrorKind::Refused);
+    scene.assert_undone().await;
+}
+
+/// Guarantee 3, guarantee 5.
+#[tokio::test]
+async fn call_that_times_out_leaves_no_key() {
+    let scene = Scene::start(patient().response_timeout(Duration::from_secs(2))).await;
+    scene
+        .proxy
+        .every_where(confirms("lock:c"), Fault::HoldRequest);
+    assert_unavailable(scene.call(MODES[0], TTL).await, StoreErrorKind::Timeout);
+    scene.proxy.release();
+    scene.assert_undone().await;
+}
+
+/// Guarantee 3, guarantee 4.
+#[tokio::test]
+async fn error_of_the_proxy_leaves_no_key() {
+    for key in ["lock:b", "lock:c"] {
+        let scene = Scene::start(patient()).await;
+        let failure = Fault::error(PROXY_TIMEOUT);
+        scene.proxy.next_where(confirms(key), failure);
+        assert_unavailable(scene.call(MODES[0], TTL).await, StoreErrorKind::Refused);
+        scene.assert_undone().await;
+    }
+}
+
+/// Guarantee 13: the proxy may have timed out because the server is overloaded.
+#[tokio::test]
+async fn cleanups_after_errors_of_the_proxy_are_throttled() {
+    // Eight undos may be sent immediately, and then four per second while they fail.
+    const CALLS: usize = 16;
+
+    let scene = Scene::start(patient()).await;
+    let is_acquire = |command: &Command| command.args.len() == 9;
+    let fails = move |command: &Command| command.is_about_a_lock() && !is_acquire(command);
+    scene.proxy.every_where(fails, Fault::error(PROXY_TIMEOUT));
+    let began = Instant::now();
+    let calls = (0..CALLS).map(|id| {
+        let keys = [format!("a:{id}"), format!("b:{id}")];
+        scene.locks.lock_all(keys, TTL).acquire()
+    });
+    assert!(join_all(calls).await.iter().all(Result::is_err));
+    eventually("each call could have had an undo", PATIENCE, async || {
+        let commands = scene.proxy.commands().into_iter().filter(fails);
+        commands.filter(|command| command.args[2] == b"2").count() >= CALLS
+    })
+    .await;
+    assert!(began.elapsed() > Duration::from_secs(1));
+    scene.proxy.clear_faults();
+    scene.assert_undone().await;
+}
+
+/// Guarantee 9, guarantee 12: the keys of the first attempt neither block the second nor shorten its
+/// lease.
+#[tokio::test]
+async fn waiter_outlasts_an_error_and_gets_a_full_lease() {
+    const DELAY: Duration = Duration::from_millis(300);
+
+    for mode in MODES {
+        let scene = Scene::start(patient()).await;
+        let failure = Fault::error("LOADING Redis is loading the dataset in memory");
+        let (first, last) = (confirms("lock:b"), confirms("lock:c"));
+        scene.proxy.next_where(first, Fault::DelayRequest(DELAY));
+        scene.proxy.next_where(last, failure);
+        let guard = mode(scene.locks.lock_all(KEYS, TTL)).wait(TTL).await;
+        let guard = guard.unwrap();
+        let commands = scene.proxy.commands().into_iter();
+        let attempts = Vec::from_iter(commands.filter(|it| it.is_script_on("lock:a")));
+        assert_eq!(attempts.len(), 2);
+        let in_redis = Duration::from_millis(scene.server.pttl("lock:c").await.unsigned_abs());
+        assert!(in_redis + attempts[1].at.elapsed() + Duration::from_millis(2) >= TTL);
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
+        scene.assert_undone().await;
+    }
+}
+
+/// Guarantee 4: neither is a fault of the configuration.
+#[tokio::test]
+async fn deleted_or_replaced_key_is_reported_as_lost() {
+    for (mode, key) in MODES
+        .into_iter()
+        .flat_map(|it| [(it, "lock:b"), (it, "lock:c")])
+    {
+        for is_replaced in [false, true] {
+            let scene = Scene::start(patient()).await;
+            scene.proxy.next_where(confirms(key), Fault::HoldRequest);
+            let mut call = pin!(scene.call(mode, TTL));
+            scene.poll_until(call.as_mut(), confirms(key)).await;
+            assert!(scene.server.del(key).await);
+            if is_replaced {
+                scene.server.set_px(key, "another holder", 60_000).await;
+            }
+            scene.proxy.release();
+            assert_unavailable(call.await, StoreErrorKind::TooLate);
+            assert_eq!(scene.server.del(key).await, is_replaced);
+            scene.assert_undone().await;
+        }
+    }
+}
+
+/// Guarantee 1: the lease starts with the acquire request, so the confirmation is part of it.
+#[tokio::test]
+async fn confirmation_that_outlasts_the_lease_starts_no_body() {
+    const SHORT: Duration = Duration::from_millis(500);
+
+    // The first finds the key expired, and the second finds it in time.
+    for fault in [Fault::HoldRequest, Fault::HoldReply] {
+        let scene = Scene::start(patient()).await;
+        let last = confirms("lock:c");
+        scene.proxy.next_where(last, fault);
+        let mut call = pin!(scene.call(MODES[0], SHORT));
+        scene.poll_until(call.as_mut(), last).await;
+        sleep(SHORT).await;
+        scene.assert_undone().await;
+        scene.proxy.release();
+        assert_unavailable(call.await, StoreErrorKind::TooLate);
+        scene.assert_undone().await;
+    }
+}

@@ -1,0 +1,260 @@
+//! Guarantee 1: behind a proxy with shards, a multi-key lock is granted only if the proxy stores its
+//! keys together.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::{LockError, LockErrorKind, LockManager, Problem, ReleaseOutcome, redis_lock};
+use tests::events::{Event, Recorder};
+use tests::managers::patient;
+use tests::proxy::Proxy;
+use tests::quorum::url_of;
+use tests::server::RedisServer;
+use tests::{PATIENCE, eventually};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::confirmation::{MODES, Mode};
+use super::proxies::Twemproxy;
+use crate::support::{TTL, expect_busy, lock_exclusive};
+
+const HONOURS_TAGS: &str = "  hash_tag: \"{}\"\n";
+const IGNORES_TAGS: &str = "";
+
+/// A twemproxy with its servers.
+struct Sharded {
+    shards: Vec<RedisServer>,
+    proxy: Twemproxy,
+}
+
+impl Sharded {
+    async fn start(shards: usize, tags: &str) -> Self {
+        let shards = join_all((0..shards).map(|_| RedisServer::start())).await;
+        let settings = format!("  distribution: modula\n{tags}");
+        let proxy = Twemproxy::start_with(&shards, &settings).await;
+        Self { shards, proxy }
+    }
+
+    fn url(&self) -> String {
+        url_of("redis", [self.proxy.port])
+    }
+
+    async fn connect(&self) -> LockManager {
+        patient().connect(&self.url()).await.unwrap()
+    }
+
+    /// Returns the shard on which a hand-written lock would find the lock `name`.
+    async fn shard_of(&self, name: &str) -> usize {
+        let key = format!("lock:{name}");
+        // The `redis` crate starts with a command on which twemproxy disconnects.
+        let set = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n$1\r\n1\r\n", key.len());
+        let mut socket = TcpStream::connect(("127.0.0.1", self.proxy.port))
+            .await
+            .unwrap();
+        socket.write_all(set.as_bytes()).await.unwrap();
+        assert_eq!(socket.read_u8().await.unwrap(), b'+');
+        let found = join_all(self.shards.iter().map(|shard| shard.del(&key))).await;
+        found.into_iter().position(|is_found| is_found).unwrap()
+    }
+
+    /// Returns a name that starts with `start` and belongs on this shard.
+    async fn name_on(&self, shard: usize, start: &str) -> String {
+        for name in (0..100).map(|number| format!("{start}:{number}")) {
+            if self.shard_of(&name).await == shard {
+                return name;
+            }
+        }
+        panic!("shard {shard} gets no key");
+    }
+
+    async fn keys(&self) -> Vec<String> {
+        let keys = join_all(self.shards.iter().map(|shard| shard.keys("*"))).await;
+        keys.concat()
+    }
+}
+
+/// Locks the keys and checks that each excludes the rival. Returns `false` if they are rejected.
+async fn is_granted(
+    [locks, rival]: &[LockManager; 2],
+    names: &[String],
+    (mode, wait): (Mode, Duration),
+) -> bool {
+    match mode(locks.lock_all(names, TTL)).wait(wait).await {
+        Ok(guard) => {
+            for name in names {
+                expect_busy(lock_exclusive(rival, name).await);
+            }
+            assert_eq!(guard.release().await, ReleaseOutcome::Released);
+            true
+        }
+        Err(error) => {
+            assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
+            false
+        }
+    }
+}
+
+/// Locks pairs of keys in each mode, with and without `wait`. Returns the distinct results.
+async fn outcomes(sharded: &Sharded, tag: &str) -> HashSet<bool> {
+    let managers = [sharded.connect().await, sharded.connect().await];
+    let mut outcomes = HashSet::new();
+    for sku in 0..4 {
+        let names = [format!("{tag}order:1"), format!("{tag}stock:{sku}")];
+        let is_together = sharded.shard_of(&names[0]).await == sharded.shard_of(&names[1]).await;
+        for mode in MODES {
+            for wait in [Duration::ZERO, TTL] {
+                let is_granted = is_granted(&managers, &names, (mode, wait)).await;
+                assert_eq!(is_granted, is_together, "{names:?}");
+                assert_eq!(sharded.keys().await, [""; 0]);
+            }
+        }
+        outcomes.insert(is_together);
+    }
+    outcomes
+}
+
+#[tokio::test]
+async fn one_shard_needs_no_tag_through_twemproxy() {
+    let sharded = Sharded::start(1, IGNORES_TAGS).await;
+    assert_eq!(outcomes(&sharded, "").await, [true].into());
+}
+
+#[tokio::test]
+async fn honoured_tag_keeps_keys_together_through_twemproxy() {
+    let sharded = Sharded::start(2, HONOURS_TAGS).await;
+    assert_eq!(outcomes(&sharded, "{shop}:").await, [true].into());
+}
+
+#[tokio::test]
+async fn keys_without_a_tag_must_share_a_shard_through_twemproxy() {
+    let sharded = Sharded::start(2, HONOURS_TAGS).await;
+    assert_eq!(outcomes(&sharded, "").await, [true, false].into());
+}
+
+#[tokio::test]
+async fn keys_with_an_ignored_tag_must_share_a_shard_through_twemproxy() {
+    let sharded = Sharded::start(2, IGNORES_TAGS).await;
+    assert_eq!(outcomes(&sharded, "{shop}:").await, [true, false].into());
+}
+
+#[tokio::test]
+async fn key_on_another_shard_is_found_in_any_position_through_twemproxy() {
+    let sharded = Sharded::start(2, IGNORES_TAGS).await;
+    let locks = sharded.connect().await;
+    for position in 0..4 {
+        let mut names = Vec::new();
+        for (at, start) in ["a", "b", "c", "d"].into_iter().enumerate() {
+            names.push(sharded.name_on(usize::from(at == position), start).await);
+        }
+        let error = locks.lock_all(&names, TTL).await.unwrap_err();
+        assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
+        // The first key decides the shard, so the error names another one.
+        let cause = error.store_error().unwrap().to_string();
+        assert!(cause.contains(&names[position.max(1)]), "{error}");
+        assert_eq!(sharded.keys().await, [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn rejected_call_is_reported_and_its_advice_works_through_twemproxy() {
+    #[redis_lock(key = "<from>", key = "<to>", verbatim, ttl = "30s", manager = locks)]
+    async fn transfer(
+        locks: &LockManager,
+        from: &str,
+        to: &str,
+        has_run: &AtomicBool,
+    ) -> Result<(), LockError> {
+        has_run.store(true, Ordering::SeqCst);
+        Ok(())
+    }
+
+    let sharded = Sharded::start(2, HONOURS_TAGS).await;
+    let (from, to) = (sharded.name_on(0, "a").await, sharded.name_on(1, "b").await);
+    let (events, _installed) = Recorder::install();
+    let has_run = AtomicBool::new(false);
+    // Its first call begins before there is a connection that could reveal the proxy.
+    let lazy = patient().connect_lazy(&sharded.url()).unwrap();
+    let error = transfer(&lazy, &from, &to, &has_run).await.unwrap_err();
+    assert!(!has_run.load(Ordering::SeqCst));
+    assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
+    assert_eq!(Problem::from(error.clone()).status(), 500);
+    for advice in ["hash tags", "lock:{app}:", "stop all processes"] {
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+    let event = events.wait_for(|event| event.field("outcome") == "invalid_key");
+    assert!(event.await.field("function").ends_with("::transfer"));
+    let is_outage = |event: &Event| event.field("outcome") == "unavailable";
+    assert!(!events.events().iter().any(is_outage));
+
+    let advised = patient().prefix("lock:{app}:").connect_lazy(&sharded.url());
+    let advised = advised.unwrap();
+    transfer(&advised, &from, &to, &has_run).await.unwrap();
+    assert_eq!(sharded.keys().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn grant_after_a_wait_is_confirmed_through_twemproxy() {
+    let sharded = Sharded::start(2, IGNORES_TAGS).await;
+    let observer = Proxy::start(sharded.proxy.port);
+    let waiter = patient().connect(&observer.url()).await.unwrap();
+    let managers = [waiter, sharded.connect().await];
+    let first = sharded.name_on(0, "a").await;
+    for shard in [0, 1] {
+        let names = [first.clone(), sharded.name_on(shard, "b").await];
+        for mode in MODES {
+            let holder = lock_exclusive(&managers[1], &first).await.unwrap();
+            observer.take_commands();
+            let release = async {
+                let has_polled = async || observer.commands().len() > 3;
+                eventually("the waiter polls", PATIENCE, has_polled).await;
+                holder.release().await
+            };
+            let (is_granted, _) = tokio::join!(is_granted(&managers, &names, (mode, TTL)), release);
+            assert_eq!(is_granted, shard == 0);
+            assert_eq!(sharded.keys().await, [""; 0]);
+        }
+    }
+}
+
+/// A server that separates the keys does not vote for the lock.
+#[tokio::test]
+async fn quorum_needs_a_majority_with_the_keys_together_through_twemproxy() {
+    let sharded = join_all([2, 2, 2].map(|shards| Sharded::start(shards, IGNORES_TAGS))).await;
+    let whole = join_all([1, 1, 1].map(|shards| Sharded::start(shards, IGNORES_TAGS))).await;
+    let first = sharded[0].name_on(0, "a").await;
+    let together = [first.clone(), sharded[0].name_on(0, "b").await];
+    let apart = [first, sharded[0].name_on(1, "b").await];
+    // Each bit gives one of the three members two shards.
+    for bits in 0..8_u8 {
+        let members = [0, 1, 2].map(|at| [&whole[at], &sharded[at]][usize::from(bits >> at & 1)]);
+        let url = url_of("redis+quorum", members.map(|member| member.proxy.port));
+        let connect = async || patient().connect(&url).await.unwrap();
+        let managers = [connect().await, connect().await];
+        // A quorum has no permits.
+        for &mode in &MODES[..2] {
+            for (names, expected) in [(&together, true), (&apart, bits.count_ones() < 2)] {
+                let is_granted = is_granted(&managers, names, (mode, TTL)).await;
+                assert_eq!(is_granted, expected, "{bits:03b}, {names:?}");
+                eventually("no key remains", PATIENCE, async || {
+                    let keys = join_all(members.map(Sharded::keys)).await;
+                    keys.concat().is_empty()
+                })
+                .await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn most_keys_that_a_call_may_have_are_confirmed_through_twemproxy() {
+    let sharded = Sharded::start(2, HONOURS_TAGS).await;
+    let locks = sharded.connect().await;
+    let names = |tag| Vec::from_iter((0..1000).map(|sku| format!("{tag}stock:{sku}")));
+    let guard = locks.lock_all(names("{shop}:"), TTL).await.unwrap();
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
+    let error = locks.lock_all(names(""), TTL).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
+    assert_eq!(sharded.keys().await, [""; 0]);
+}
