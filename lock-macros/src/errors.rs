@@ -1,7 +1,6 @@
 //! Collects errors, so that one compilation reports all of them, and helps to write their messages.
 
 use proc_macro2::{Span, TokenStream};
-use quote::quote_spanned;
 
 /// The errors found in one attribute.
 #[derive(Default)]
@@ -53,16 +52,6 @@ impl Errors {
             .map(|error| error.to_string())
             .collect()
     }
-}
-
-/// Generates a statement that makes the compiler warn at `span`. On stable Rust, a macro can only
-/// do that by using a deprecated item.
-pub(crate) fn warning(span: Span, note: &str) -> TokenStream {
-    quote_spanned! {Span::mixed_site().located_at(span)=> {
-        #[deprecated(note = #note)]
-        const fn redis_lock_warning() {}
-        redis_lock_warning();
-    }}
 }
 
 /// Returns `true` if two names differ only in case and in at most one edit.

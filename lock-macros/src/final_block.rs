@@ -77,6 +77,11 @@ impl FinalBlock {
                 "the future returned here would run without the lock: move this `return` inside";
             return refuse(early, message);
         }
+        if let Some(cfg) = final_cfg(&before) {
+            let message = "if this `cfg` removes the async block, the function runs without the lock: put the code of \
+                           every configuration inside one unconditional";
+            return refuse(cfg, message);
+        }
         fragments::protect(&mut before);
         let output = match (&sig.output, &ending) {
             (ReturnType::Default, _) => None,
@@ -96,9 +101,9 @@ impl FinalBlock {
     }
 }
 
-/// Finds a `#[cfg]` on the final `Box::pin`, in which `before` ends. Any other ending with an
-/// attribute is an error.
-pub(crate) fn final_cfg(before: &[TokenTree]) -> Option<Span> {
+/// Finds a `#[cfg]` on the function's last expression. `before` ends in that expression's attributes,
+/// or in its `Box::pin`.
+fn final_cfg(before: &[TokenTree]) -> Option<Span> {
     let is_in_path = |token: &TokenTree| match token {
         TokenTree::Punct(punct) => punct.as_char() == ':',
         other => matches!(other, TokenTree::Ident(_)),
@@ -133,8 +138,8 @@ fn words(tokens: &[TokenTree]) -> Vec<String> {
 }
 
 /// Removes the tokens from the last `async` onwards, and separates a final `.boxed()` or
-/// `.boxed_local()`. Returns `None` unless that `async` starts a statement: the block might be the
-/// body of a closure, or have a `#[cfg]` that leaves another future as the function's result.
+/// `.boxed_local()`. Returns `None` unless that `async` starts a statement, because the block might
+/// be the body of a closure.
 fn split_last_expression(tokens: &mut Vec<TokenTree>) -> Option<(Vec<TokenTree>, Ending)> {
     let is_async = |token: &TokenTree| matches!(token, TokenTree::Ident(word) if word == "async");
     let mut expression = tokens.split_off(tokens.iter().rposition(is_async)?);
@@ -143,8 +148,11 @@ fn split_last_expression(tokens: &mut Vec<TokenTree>) -> Option<(Vec<TokenTree>,
         [.., TokenTree::Punct(last)] => last.as_char() == ';',
         [.., TokenTree::Group(last)] if last.delimiter() == Delimiter::Brace => true,
         // An inner attribute of the function.
-        [.., hash, bang, TokenTree::Group(_)] => hash.to_string() + &bang.to_string() == "#!",
-        _ => false,
+        [.., hash, bang, TokenTree::Group(_)] if hash.to_string() + &bang.to_string() == "#!" => {
+            true
+        }
+        // The caller rejects this with a specific message.
+        _ => final_cfg(tokens).is_some(),
     };
     let call_at = expression.len().saturating_sub(3);
     let call = match words(&expression[call_at..]).concat().as_str() {

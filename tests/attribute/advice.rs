@@ -24,34 +24,6 @@ fn key_template_accepts_an_extractor_field_and_a_loop_over_a_vec() {
 }
 
 #[test]
-fn quotes_around_a_lookalike_keep_the_key() {
-    macro_rules! assert_same_key {
-        ($plain:literal, $quoted:literal) => {{
-            #[expect(deprecated, reason = "the key has no placeholder")]
-            #[redis_lock(key = $plain, ttl = "30s", lease = lock)]
-            async fn plain(_order: u64) -> Outcome<String> {
-                Ok(lock.key().to_owned())
-            }
-
-            #[redis_lock(key = $quoted, ttl = "30s", lease = lock)]
-            async fn quoted(_order: u64) -> Outcome<String> {
-                Ok(lock.key().to_owned())
-            }
-
-            assert_eq!(
-                [run(plain(1)).unwrap(), run(quoted(1)).unwrap()],
-                [$plain; 2]
-            );
-        }};
-    }
-
-    assert_same_key!("order:{id}", "order:<'{id}'>");
-    assert_same_key!("order:${id}", "order:$<'{id}'>");
-    assert_same_key!("#orderId", "<'#orderId'>");
-    assert_same_key!("app:{scheduler}:leader", "app:<'{scheduler}'>:leader");
-}
-
-#[test]
 fn key_expression_accepts_type_arguments() {
     #[redis_lock(key = format!("user:{}", lock_runtime::key_part(name.chars().collect::<String>())), ttl = "30s", lease = lock)]
     async fn encoded(name: &str) -> Outcome<String> {

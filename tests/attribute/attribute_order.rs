@@ -1,5 +1,5 @@
-//! The attributes below `#[redis_lock]` run outside the lock, so the compiler warns about one that
-//! would commit a transaction after the release.
+//! The attributes below `#[redis_lock]` run outside the lock, so one that would commit a
+//! transaction after the release is a compile error (guarantee 1).
 
 use attributes::transactional;
 use futures_util::future::BoxFuture;
@@ -9,13 +9,13 @@ use tests::calls::{run, run_while_held, run_with_keys};
 use super::diagnostics::Compiler;
 
 const PRELUDE: &str = "
-use std::{future::Future, pin::Pin};
-use attributes::{keeps_only_the_tail, transactional};
+pub use std::{future::Future, pin::Pin};
+pub use attributes::{keeps_only_the_tail, transactional};
 use lock_runtime::{LockError, redis_lock};
 
 type Sold = Result<(), LockError>;
 
-async fn in_transaction<T>(body: impl Future<Output = T>) -> T { body.await }
+pub async fn in_transaction<T>(body: impl Future<Output = T>) -> T { body.await }
 ";
 
 const LOCK: &str = r#"#[redis_lock(key = "stock", ttl = "30s")]"#;
@@ -44,12 +44,18 @@ impl Shop for () {
 }
 ";
 
-/// Compiles each case as a module.
-fn assert_marked_lines_warn(cases: impl IntoIterator<Item = String>) {
+/// Makes a module of each case.
+fn modules(cases: impl IntoIterator<Item = String>) -> String {
     let module = |(number, case)| format!("pub mod case_{number} {{ {PRELUDE} {case} }}");
-    let source = (0..).zip(cases).map(module).collect::<String>();
-    let macros = ["async_trait", "attributes"];
-    Compiler::find().assert_marked_lines_warn(&source, "on", &macros, "commits after the release");
+    (0..).zip(cases).map(module).collect()
+}
+
+fn assert_marked_lines_fail(cases: impl IntoIterator<Item = String>) {
+    Compiler::find().assert_marked_lines_fail(&modules(cases), "on", "commits after the release");
+}
+
+fn assert_compiles(cases: impl IntoIterator<Item = String>) {
+    Compiler::find().assert_compiles(&modules(cases), "on");
 }
 
 fn on_each_function(attributes: &str) -> String {
@@ -57,62 +63,94 @@ fn on_each_function(attributes: &str) -> String {
 }
 
 #[test]
-fn transaction_attribute_below_the_lock_causes_a_warning() {
+fn transaction_attribute_below_the_lock_is_an_error() {
     let cases = [
-        "LOCK \n #[transactional] // warns",
-        "LOCK \n #[::attributes::transactional(read_committed)] // warns",
-        "LOCK \n #[cfg_attr(on, inline, cfg_attr(on, transactional))] // warns",
-        "LOCK \n #[cfg_attr(off, transactional)]",
-        "LOCK #[keeps_only_the_tail] \n #[transactional] // warns\n #[inline]",
-        "LOCK #[transactional] // warns\n #[attributes::transactional] // warns",
-        "LOCK #[doc = \"transactional\"]",
+        "LOCK \n #[transactional] // fails",
+        "LOCK \n #[::attributes::transactional(read_committed)] // fails",
+        "LOCK \n #[cfg_attr(on, inline, cfg_attr(on, transactional))] // fails",
+        "LOCK #[keeps_only_the_tail] \n #[transactional] // fails\n #[inline]",
+        "LOCK #[transactional] // fails\n #[attributes::transactional] // fails",
+        "LOCK LOCK \n #[transactional] // fails",
     ];
-    assert_marked_lines_warn(cases.map(on_each_function));
+    assert_marked_lines_fail(cases.map(on_each_function));
 }
 
 #[test]
-fn allow_deprecated_silences_the_warning_although_the_other_macro_discards_it() {
+fn no_other_lint_level_permits_a_transaction_attribute() {
+    let cases = [
+        "LOCK #[cfg_attr(off, allow(deprecated))] #[transactional] // fails",
+        "LOCK #[allow(unused, reason = \"deprecated\")] #[transactional] // fails",
+        "LOCK #[warn(deprecated)] #[transactional] // fails",
+        "#[allow(warnings)] LOCK #[transactional] // fails",
+    ];
+    let in_a_module = format!(
+        "#[allow(deprecated)] pub mod shop {{ use super::*; {} }}",
+        on_each_function("LOCK #[transactional] // fails")
+    );
+    assert_marked_lines_fail(cases.map(on_each_function).into_iter().chain([in_a_module]));
+}
+
+#[test]
+fn allow_deprecated_on_the_function_permits_a_transaction_attribute() {
     let cases = [
         "#[allow(deprecated)] LOCK #[transactional]",
+        "#[allow(deprecated)] LOCK LOCK #[transactional]",
         "LOCK #[allow(unused, deprecated, reason = \"it only reads\")] #[transactional]",
         "LOCK #[transactional] #[cfg_attr(on, allow(deprecated))]",
-        "LOCK #[cfg_attr(off, allow(deprecated))] #[transactional] // warns",
-        "LOCK #[allow(unused, reason = \"deprecated\")] #[transactional] // warns",
-        "LOCK #[warn(deprecated)] #[transactional] // warns",
     ];
-    assert_marked_lines_warn(cases.map(on_each_function));
+    assert_compiles(cases.map(on_each_function));
 }
 
 #[test]
-fn only_a_name_that_suggests_a_transaction_causes_a_warning() {
-    let suggestive = "transact DbTransactional newrelic_transaction tx with_txn atomic uow_scope";
-    let suggestive = suggestive.split(' ').map(|name| (name, "// warns"));
-    let others = ["with_ctx", "txt", "transform"].map(|name| (name, ""));
-    assert_marked_lines_warn(suggestive.chain(others).map(|(name, marker)| {
+fn transaction_attribute_elsewhere_is_accepted() {
+    let cases = [
+        "LOCK #[cfg_attr(off, transactional)]",
+        "LOCK #[doc = \"transactional\"]",
+    ];
+    let on_other_functions = format!(
+        "{LOCK} pub async fn sell() -> Sold {{ sell_in_transaction().await }}
+        #[transactional] async fn sell_in_transaction() -> Sold {{ Ok(()) }}
+
+        {LOCK} pub async fn buy() -> Sold {{
+            #[transactional] async fn nested() -> Sold {{ Ok(()) }}
+            nested().await
+        }}"
+    );
+    assert_compiles(
+        cases
+            .map(on_each_function)
+            .into_iter()
+            .chain([on_other_functions]),
+    );
+}
+
+#[test]
+fn only_a_name_that_suggests_a_transaction_is_an_error() {
+    let below_the_lock = |name| {
         format!(
             "use attributes::boxed as {name};
-            {LOCK} #[{name}] {marker}
+            {LOCK} #[{name}] // fails
             pub async fn sell() -> Sold {{ Ok(()) }}"
         )
-    }));
+    };
+    let suggestive = "transact DbTransactional newrelic_transaction tx with_txn atomic uow_scope";
+    assert_marked_lines_fail(suggestive.split(' ').map(below_the_lock));
+    assert_compiles(["with_ctx", "txt", "transform"].map(below_the_lock));
 }
 
 /// Guarantee 1: if the attributes were reordered, `transactional` would discard the lock.
 #[test]
-fn function_with_the_warning_keeps_its_lock() {
+fn function_with_a_permitted_transaction_attribute_keeps_its_lock() {
     async fn in_transaction<T>(body: impl Future<Output = T>) -> T {
         body.await
     }
 
-    #[expect(deprecated, reason = "the transaction must warn")]
-    let sell = {
-        #[redis_lock(key = "stock", ttl = "30s")]
-        #[transactional]
-        async fn sell() -> Result<u8, LockError> {
-            Ok(7)
-        }
-        sell
-    };
+    #[allow(deprecated, reason = "the transaction commits no locked data")]
+    #[redis_lock(key = "stock", ttl = "30s")]
+    #[transactional]
+    async fn sell() -> Result<u8, LockError> {
+        Ok(7)
+    }
 
     assert_eq!(run(sell()).unwrap(), 7);
     assert!(run_while_held("stock", sell()).unwrap_err().is_busy());

@@ -1,5 +1,5 @@
-//! A `#[cfg]` that can remove a function's final async block removes its lock too, so the compiler
-//! warns about it in every configuration (guarantee 1).
+//! A `#[cfg]` that can remove a function's final async block removes its lock too, so it is a compile
+//! error in every configuration (guarantee 1).
 
 use futures_util::future::BoxFuture;
 use lock_runtime::{LockError, redis_lock};
@@ -7,17 +7,19 @@ use tests::calls::{run, run_while_held};
 
 use super::diagnostics::Compiler;
 
-const SOURCE: &str = r#"
+const PRELUDE: &str = "
 use std::{future::{Future, ready}, pin::Pin};
 use lock_runtime::{LockError, redis_lock};
 
 type Call = Pin<Box<dyn Future<Output = Result<u8, LockError>>>>;
+";
 
+const REJECTED: &str = r#"
 #[redis_lock(key = "order", ttl = "30s")]
 pub fn plain() -> Call {
     #[cfg(a)]
     { Box::pin(ready(Ok(0))) }
-    #[cfg(not(a))] // warns
+    #[cfg(not(a))] // fails
     Box::pin(async move { Ok(1) })
 }
 
@@ -29,7 +31,7 @@ pub fn among_other_attributes() -> Call {
     #[cfg(a)]
     { Box::pin(ready(Ok(id))) }
     #[allow(unused)]
-    #[cfg(not(a))] // warns
+    #[cfg(not(a))] // fails
     #[allow(unused)]
     ::std::boxed::Box::pin(async move { Ok(id) })
 }
@@ -38,7 +40,7 @@ pub fn among_other_attributes() -> Call {
 pub fn in_cfg_attr() -> Call {
     #[cfg(a)]
     { Box::pin(ready(Ok(0))) }
-    #[cfg_attr(a, allow(unused), cfg_attr(all(), cfg(any())))] // warns
+    #[cfg_attr(a, allow(unused), cfg_attr(all(), cfg(any())))] // fails
     Box::pin(async move { Ok(1) })
 }
 
@@ -48,13 +50,23 @@ macro_rules! generate {
         pub fn generated() -> Call {
             #[cfg(a)]
             { Box::pin(ready(Ok(0))) }
-            #[$attribute] // warns
+            #[$attribute] // fails
             Box::pin(async move { Ok(1) })
         }
     };
 }
 generate!(cfg(not(a)));
 
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn without_a_box() -> impl Future<Output = Result<u8, LockError>> {
+    #[cfg(a)]
+    { ready(Ok(0)) }
+    #[cfg(not(a))] // fails
+    async move { Ok(1) }
+}
+"#;
+
+const ACCEPTED: &str = r#"
 #[redis_lock(key = "order", ttl = "30s")]
 pub fn on_a_statement() -> Call {
     #[cfg(a)]
@@ -77,32 +89,57 @@ pub fn on_the_function() -> Call {
 }
 
 #[redis_lock(key = "order", ttl = "30s")]
-pub fn as_advised() -> Call {
+pub fn inside_the_block() -> Call {
     Box::pin(async move {
         #[cfg(a)]
         { ready(Ok(0)).await }
         #[cfg(not(a))]
-        { Ok(1) }
+        { ready(Ok(1)).await }
     })
+}
+
+#[cfg(a)]
+#[redis_lock(key = "order", ttl = "30s")]
+pub fn on_two_functions() -> Call {
+    Box::pin(async move { Ok(0) })
+}
+
+#[redis_lock(key = "order", ttl = "30s")]
+#[cfg(not(a))]
+pub fn on_two_functions() -> Call {
+    Box::pin(async move { Ok(1) })
 }
 "#;
 
 #[test]
-fn only_a_cfg_on_the_final_block_causes_a_warning() {
+fn cfg_on_the_final_block_is_an_error() {
+    let source = format!("{PRELUDE}{REJECTED}");
     for cfg in ["a", "b"] {
-        Compiler::find().assert_marked_lines_warn(SOURCE, cfg, &[], "runs without the lock");
+        Compiler::find().assert_marked_lines_fail(&source, cfg, "without the lock");
     }
 }
 
-/// Clippy also checks here that the warning causes no lint for the leading item.
 #[test]
-fn block_that_the_cfg_keeps_runs_under_the_lock() {
+fn cfg_elsewhere_is_accepted() {
+    for cfg in ["a", "b"] {
+        Compiler::find().assert_compiles(&format!("{PRELUDE}{ACCEPTED}"), cfg);
+    }
+}
+
+#[test]
+fn code_with_a_cfg_inside_the_block_runs_under_the_lock() {
     #[redis_lock(key = "order", ttl = "30s")]
     fn pay() -> BoxFuture<'static, Result<u8, LockError>> {
-        #![expect(deprecated, reason = "the `cfg` must warn")]
-        const PRICE: u8 = 7;
-        #[cfg(test)]
-        Box::pin(async move { Ok(PRICE) })
+        Box::pin(async move {
+            #[cfg(test)]
+            {
+                Ok(7)
+            }
+            #[cfg(not(test))]
+            {
+                Ok(0)
+            }
+        })
     }
 
     assert_eq!(run(pay()).unwrap(), 7);

@@ -11,6 +11,7 @@ pub mod drops;
 pub mod fragments;
 pub mod instrumented;
 pub mod key_part;
+pub mod lookalikes;
 pub mod outputs;
 pub mod pitfalls;
 pub mod reexport;

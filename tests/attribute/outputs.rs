@@ -1,8 +1,8 @@
-//! An annotated function that returns unfinished work (a future, stream or task) compiles, but gets
-//! a warning unless it has the `returns_future` option (guarantee 6). `refusals/returns_work.rs`
-//! has the text of the warning.
+//! An annotated function that returns unfinished work (a future, stream or task) is a compile error
+//! unless it has the `returns_future` option (guarantee 1). `refusals/returns_work.rs` has the
+//! cases that need other crates, and the text of the error.
 
-#![cfg_attr(snapshot_compiler, deny(deprecated, unfulfilled_lint_expectations))]
+#![cfg_attr(snapshot_compiler, deny(warnings))]
 
 use std::future::{Ready, ready};
 use std::pin::Pin;
@@ -11,9 +11,56 @@ use lock_runtime::{LockError, redis_lock};
 use tests::calls::run;
 use tokio::task::JoinHandle;
 
+use super::diagnostics::Compiler;
+
 type Outcome<T = ()> = Result<T, LockError>;
 
-mod unfinished_work_warns {
+const REJECTED: &str = r#"
+use std::{future::{Future, IntoFuture, Ready}, pin::Pin};
+use lock_runtime::{LockError, redis_lock};
+
+type Outcome<T> = Result<T, LockError>;
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub async fn future() -> Outcome<Ready<()>> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s", on_cancel = finish)]
+pub async fn containers() -> Outcome<Option<Vec<Ready<()>>>> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s", or_else = lock_runtime::skip)]
+pub async fn skipped() -> Outcome<Option<Ready<()>>> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub async fn into_future<F: IntoFuture>(work: F) -> Outcome<F> { Ok(work) } // fails
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub async fn second() -> Outcome<(u8, Ready<()>)> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub async fn third() -> Outcome<(u8, u8, Ready<()>)> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub async fn fourth() -> Outcome<(u8, u8, u8, Ready<()>)> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub async fn several() -> Outcome<(Ready<()>, Ready<()>)> { todo!() } // fails
+
+#[redis_lock(key = "o", ttl = "30s")]
+pub fn final_block() -> impl Future<Output = Outcome<Ready<()>>> { // fails
+    async move { todo!() }
+}
+
+pub fn caller() -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    Box::pin(async { future().await.unwrap().await })
+}
+"#;
+
+#[test]
+fn returning_unfinished_work_is_an_error() {
+    Compiler::find().assert_marked_lines_fail(REJECTED, "on", "after the lock is released");
+}
+
+mod returns_future_permits {
     use std::task::{Context, Poll};
 
     use futures_util::stream::{self, Stream};
@@ -56,18 +103,12 @@ mod unfinished_work_warns {
         ($($name:ident: $output:ty = $value:expr;)*) => {$(
             #[test]
             fn $name() {
-                #[expect(deprecated, reason = "unfinished work must warn")]
-                #[redis_lock(key = "o", ttl = "30s")]
-                async fn warns() -> Outcome<$output> {
-                    Ok($value)
-                }
-
                 #[redis_lock(key = "o", ttl = "30s", returns_future)]
-                async fn does_not_warn() -> Outcome<$output> {
+                async fn start() -> Outcome<$output> {
                     Ok($value)
                 }
 
-                assert!(run(warns()).is_ok() && run(does_not_warn()).is_ok());
+                assert!(run(start()).is_ok());
             }
         )*};
     }
@@ -116,8 +157,8 @@ mod finished_values {
     use super::*;
     use actix_web::{HttpResponse, HttpResponseBuilder};
 
-    // Returning actix-web's response builder must not cause the unfinished-work warning. The
-    // builder implements `Future` only to support synchronous handlers, and has no pending work.
+    // Returning actix-web's response builder must compile. It implements `Future` only to
+    // support synchronous handlers, and has no pending work.
     #[redis_lock(key = "o:<id>", ttl = "30s", or_else = |_| HttpResponse::Conflict())]
     async fn response(id: u64) -> HttpResponseBuilder {
         HttpResponse::Ok()
@@ -146,7 +187,7 @@ mod finished_values {
     }
 
     #[test]
-    fn returning_a_response_builder_or_generic_value_causes_no_warning() {
+    fn response_builder_and_generic_value_need_no_option() {
         assert_eq!(run(response(1)).finish().status(), 200);
         assert_eq!(run(in_a_result(1)).unwrap().finish().status(), 200);
         assert_eq!(run(with_a_status(1)).unwrap().1, 201);

@@ -133,6 +133,8 @@ fn advice_shows_the_ending_that_was_written() {
         assert!(without_move.ends_with(&format!("write `{ending}`")));
         let early = ending_of(&format!("if a {{ return b; }} {ending}"));
         assert!(early.ends_with(&format!("`return` inside `{ending}`")));
+        let removable = ending_of(&format!("#[cfg(a)] {{ b() }} #[cfg(not(a))] {ending}"));
+        assert!(removable.ends_with(&format!("one unconditional `{ending}`")));
     }
 }
 
@@ -157,7 +159,8 @@ fn block_that_is_not_the_whole_result_is_not_an_ending() {
         "async move {}.shared()",
         "async move {};",
         "async move {}; a.boxed()",
-        "#[cfg(a)] { b() } #[cfg(not(a))] async move {}",
+        "#[cfg(a)] move || async move {}",
+        "#[other] async move {}",
     ] {
         assert_eq!(ending_of(body), "", "{body}");
     }

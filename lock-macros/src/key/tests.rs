@@ -19,8 +19,10 @@ fn rendered(signature: &str, key: &str) -> Result<String, Vec<String>> {
     })
     .expand(&scope, &mut errors)
     {
-        Some((code, _)) => Ok(code.to_string().replace(' ', "").replace("redis_lock_", "")),
-        None => Err(errors.messages()),
+        Some((code, _)) if errors.is_empty() => {
+            Ok(code.to_string().replace(' ', "").replace("redis_lock_", ""))
+        }
+        _ => Err(errors.messages()),
     }
 }
 
@@ -146,12 +148,12 @@ fn braces_around_a_parameter_are_rejected() {
         );
     }
     for key in [
-        "{ids}",
+        "{ids}:all",
         "{id-x}",
         "{id:v2}",
         "{<id>}",
         "{order:<id>}",
-        "{ID}",
+        "{ID}:all",
     ] {
         assert!(rendered("fn f(id: u64)", key).is_ok(), "{key}");
     }
@@ -199,8 +201,18 @@ fn placeholders_of_other_languages_are_rejected() {
     }
 }
 
+/// Returns the error for a key without a placeholder, or `None` if the key compiles.
+fn missing_placeholder(signature: &str, key: &str) -> Option<String> {
+    let mut messages = rendered(signature, key).err()?;
+    assert!(
+        messages.len() == 1 && messages[0].starts_with("this key has no placeholder"),
+        "{key}: {messages:?}"
+    );
+    messages.pop()
+}
+
 #[test]
-fn a_parameter_name_warns_only_in_a_key_without_placeholders() {
+fn a_parameter_name_is_rejected_only_in_a_key_without_placeholders() {
     for key in [
         "order:id",
         "id",
@@ -209,10 +221,7 @@ fn a_parameter_name_warns_only_in_a_key_without_placeholders() {
         "order=id",
         "order::id",
     ] {
-        assert!(
-            rendered(SIGNATURE, key).is_ok_and(|code| code.contains("deprecated")),
-            "{key}"
-        );
+        assert!(missing_placeholder(SIGNATURE, key).is_some(), "{key}");
     }
     for key in [
         "order:<id>",
@@ -234,11 +243,7 @@ fn a_parameter_name_warns_only_in_a_key_without_placeholders() {
         "order:<id>line",
         "order:line<id>",
     ] {
-        assert!(
-            rendered(SIGNATURE, key).is_ok_and(|code| !code.contains("deprecated")),
-            "{key}: {:?}",
-            rendered(SIGNATURE, key)
-        );
+        assert_eq!(missing_placeholder(SIGNATURE, key), None, "{key}");
     }
     assert!(
         rendered("fn f()", "order:%s").is_ok(),
@@ -246,14 +251,10 @@ fn a_parameter_name_warns_only_in_a_key_without_placeholders() {
     );
 }
 
-/// Returns `true` if `key` compiles with a warning. The function has no parameter `id`.
-fn warns(key: &str) -> bool {
-    let code = rendered("fn f(order: &Order)", key).expect(key);
-    code.contains("deprecated")
-}
+const WITHOUT_ID: &str = "fn f(order: &Order)";
 
 #[test]
-fn a_lookalike_with_an_unknown_name_warns_until_it_is_quoted() {
+fn a_lookalike_with_an_unknown_name_is_rejected_until_it_is_quoted() {
     for (key, text) in [
         ("order:{id}", "{id}"),
         ("order:{id}:pay", "{id}"),
@@ -266,17 +267,20 @@ fn a_lookalike_with_an_unknown_name_warns_until_it_is_quoted() {
         ("app:{scheduler}:leader", "{scheduler}"),
     ] {
         let quoted = format!("<'{text}'>");
-        let code = rendered("fn f(order: &Order)", key).unwrap();
-        assert!(warns(key) && code.contains(&quoted), "{key}: {code}");
-        assert!(!warns(&key.replace(text, &quoted)), "{key}");
-        assert!(!warns(&key.replace(text, "<order.id>")), "{key}");
-        let without_parameters = rendered("fn f()", key).unwrap();
-        assert!(!without_parameters.contains("deprecated"), "{key}");
+        let message = missing_placeholder(WITHOUT_ID, key).expect(key);
+        assert!(message.contains(&quoted), "{key}: {message}");
+        for replacement in [&quoted, "<order.id>"] {
+            assert!(
+                rendered(WITHOUT_ID, &key.replace(text, replacement)).is_ok(),
+                "{key}"
+            );
+        }
+        assert!(rendered("fn f()", key).is_ok(), "{key}");
     }
 }
 
 #[test]
-fn hash_tags_and_ordinary_text_do_not_warn() {
+fn hash_tags_and_ordinary_text_are_accepted() {
     for key in [
         "{jobs}:leader",
         "stock:{eu}:<order.id>",
@@ -289,7 +293,7 @@ fn hash_tags_and_ordinary_text_do_not_warn() {
         "{customer}:<order.id>",
         "order:{id:08}",
     ] {
-        assert!(!warns(key), "{key}");
+        assert_eq!(missing_placeholder(WITHOUT_ID, key), None, "{key}");
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use call::Call;
 pub use finish::{Finish, SendArgument, UnlessBodyIsSendUseLayerFinishOnCancel, require_send};
 pub use manager::{AsLockManager, Candidate, KeepManager, RejectManager, UnwrapManager};
-pub use output::{AllowImmediate, AllowOther, WarnUnfinished, output_of};
+pub use output::{AllowImmediate, AllowOther, RejectUnfinished, output_of};
 pub use run::{
     Cancellable, Plain, Run, RunBackground, RunOutput, UnlessOutputIsSendWriteReleaseBackground,
 };

@@ -1,13 +1,13 @@
-//! Warns, at compile time, about a function that returns unfinished work, which would run after the
-//! lock is released.
+//! Rejects, at compile time, a function that returns unfinished work, which would run after the lock
+//! is released.
 //!
 //! Stable Rust has no negative bounds, so the check uses autoref specialization. The generated code
 //! calls `redis_lock_check` on ten references to [`Output<T>`], and the compiler picks the
 //! implementation with the most references that applies:
 //!
 //! 1. [`AllowImmediate`], with nine: a plain value that also implements `Future`.
-//! 2. [`WarnUnfinished`], with eight to one: a future, a stream or a `JoinSet`, possibly inside a
-//!    container. Its method is deprecated, which is the only way for a library to cause a warning.
+//! 2. [`RejectUnfinished`], with eight to one: a future, a stream or a `JoinSet`, possibly inside a
+//!    container. Its method has a bound that never holds, and that carries the message.
 //! 3. [`AllowOther`], with none: everything else.
 //!
 //! The type parameter `W` of these traits is inferred. It is different in each implementation, so
@@ -90,24 +90,34 @@ pub trait AllowImmediate<W> {
 
 impl<T: Immediate<W>, W> AllowImmediate<W> for &&&&&&&&&Output<T> {}
 
+/// Has no implementations. It is required of a marker instead of the output, for which the compiler
+/// would suggest adding this bound to a generic function.
+#[diagnostic::on_unimplemented(
+    message = "the return value contains a future, task or stream, which would run after the lock is released",
+    label = "contains unfinished work",
+    note = "await or collect it in the body, and return its result",
+    note = "only if it is safe to run without the lock, add the option `returns_future` instead"
+)]
+pub trait FinishedUnderTheLock {}
+
 /// Case 2 of the module documentation.
-pub trait WarnUnfinished<W> {
-    /// Warns about the output.
-    #[deprecated(
-        note = "the return value contains a future, task or stream, which runs after the lock is released: await it \
-                         in the body, or add the option `returns_future` if it is safe to run without the lock"
-    )]
-    fn redis_lock_check(&self) {}
+pub trait RejectUnfinished<W> {
+    /// Fails to compile. The compiler checks the bound only after it has picked this method.
+    fn redis_lock_check(&self)
+    where
+        W: FinishedUnderTheLock,
+    {
+    }
 }
 
-impl<T: Contains<Futures, 0, W>, W> WarnUnfinished<W> for &&&&&&&&Output<T> {}
-impl<T: Contains<Futures, 1, W>, W> WarnUnfinished<W> for &&&&&&&Output<T> {}
-impl<T: Contains<Futures, 2, W>, W> WarnUnfinished<W> for &&&&&&Output<T> {}
-impl<T: Contains<Futures, 3, W>, W> WarnUnfinished<W> for &&&&&Output<T> {}
-impl<T: Contains<Streams, 0, W>, W> WarnUnfinished<W> for &&&&Output<T> {}
-impl<T: Contains<Streams, 1, W>, W> WarnUnfinished<W> for &&&Output<T> {}
-impl<T: Contains<Streams, 2, W>, W> WarnUnfinished<W> for &&Output<T> {}
-impl<T: Contains<Streams, 3, W>, W> WarnUnfinished<W> for &Output<T> {}
+impl<T: Contains<Futures, 0, W>, W> RejectUnfinished<W> for &&&&&&&&Output<T> {}
+impl<T: Contains<Futures, 1, W>, W> RejectUnfinished<W> for &&&&&&&Output<T> {}
+impl<T: Contains<Futures, 2, W>, W> RejectUnfinished<W> for &&&&&&Output<T> {}
+impl<T: Contains<Futures, 3, W>, W> RejectUnfinished<W> for &&&&&Output<T> {}
+impl<T: Contains<Streams, 0, W>, W> RejectUnfinished<W> for &&&&Output<T> {}
+impl<T: Contains<Streams, 1, W>, W> RejectUnfinished<W> for &&&Output<T> {}
+impl<T: Contains<Streams, 2, W>, W> RejectUnfinished<W> for &&Output<T> {}
+impl<T: Contains<Streams, 3, W>, W> RejectUnfinished<W> for &Output<T> {}
 
 /// Case 3 of the module documentation.
 pub trait AllowOther {
@@ -116,3 +126,16 @@ pub trait AllowOther {
 }
 
 impl<T> AllowOther for Output<T> {}
+
+#[cfg(all(test, feature = "tonic"))]
+mod tests {
+    use super::*;
+
+    /// The compile-fail tests cover the other containers, but do not depend on tonic.
+    #[test]
+    fn streaming_response_contains_a_stream() {
+        fn assert_contains_a_stream<T: Contains<Streams, 0, W>, W>() {}
+
+        assert_contains_a_stream::<::tonic::Response<futures_util::stream::Empty<u8>>, _>();
+    }
+}

@@ -83,7 +83,7 @@ pub fn transactional(_: TokenStream, item: TokenStream) -> TokenStream {
     let body = if sig.asyncness.is_some() {
         quote!(in_transaction(async move { #(#statements)* }).await)
     } else {
-        quote!(::std::boxed::Box::pin(in_transaction(#block)))
+        quote!(::std::boxed::Box::pin(in_transaction({ #(#statements)* })))
     };
     quote!(#vis #sig { #body }).into()
 }

@@ -1,5 +1,4 @@
-#![allow(unused)]
-#![deny(deprecated)]
+#![allow(warnings)]
 
 use lock_runtime::{LockError, redis_lock};
 

@@ -1,11 +1,10 @@
-#![allow(unused)]
-#![deny(deprecated)]
+#![allow(warnings)]
 
 use std::pin::Pin;
 
-use futures_util::Stream;
+use futures_util::stream::{Empty, Stream};
 use lock_runtime::{LockError, redis_lock};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 #[redis_lock(key = "o:<id>", ttl = "30s")]
 async fn task(id: u64) -> Result<JoinHandle<u64>, LockError> {
@@ -20,6 +19,21 @@ async fn future(id: u64) -> impl Future<Output = u64> {
 #[redis_lock(key = "o:<id>", ttl = "30s")]
 async fn stream(id: u64) -> Result<impl Stream<Item = u64>, LockError> {
     Ok(futures_util::stream::iter([id]))
+}
+
+#[redis_lock(key = "o", ttl = "30s")]
+async fn join_set() -> Result<JoinSet<()>, LockError> {
+    Ok(JoinSet::new())
+}
+
+#[redis_lock(key = "o", ttl = "30s")]
+async fn stream_in_a_tuple() -> Result<(u8, u8, u8, Empty<u8>), LockError> {
+    Ok((1, 2, 3, futures_util::stream::empty()))
+}
+
+#[redis_lock(key = "o", ttl = "30s")]
+async fn future_and_stream<W: Future + Stream>(work: W) -> Result<W, LockError> {
+    Ok(work)
 }
 
 type Later<T> = Pin<Box<dyn Future<Output = T> + Send>>;

@@ -231,9 +231,8 @@ mod key_expressions {
             Ok(format!("{} {status}", lock.key()))
         }
 
-        #[expect(deprecated, reason = "a key without a placeholder must warn")]
-        #[redis_lock(key = "order:id", ttl = "30s", manager = locks, lease = lock)]
-        async fn missing_placeholder(locks: &LockManager, id: u64) -> Result<String, LockError> {
+        #[redis_lock(key = "order:<'id'>", ttl = "30s", manager = locks, lease = lock)]
+        async fn quoted(locks: &LockManager, id: u64) -> Result<String, LockError> {
             Ok(format!("{} {id}", lock.key()))
         }
 
@@ -242,10 +241,7 @@ mod key_expressions {
             set_status(&locks, 7, "paid").await.unwrap(),
             "lock:order:7:status paid"
         );
-        assert_eq!(
-            missing_placeholder(&locks, 7).await.unwrap(),
-            "lock:order:id 7"
-        );
+        assert_eq!(quoted(&locks, 7).await.unwrap(), "lock:order:id 7");
     }
 }
 
