@@ -35,7 +35,7 @@ options! {
     "fenced" => fenced: Opt<()> = OptionParser::flag, flag,
         "fenced", [];
     "lease" => lease: Opt<Ident> = OptionParser::lease, no_setter,
-        "lease = lock", ["token"];
+        "lease = lock", ["guard", "token"];
     "tag" => tag: Opt<Expr> = OptionParser::expression, display,
         "tag = trace_id", [];
     "if" => condition: Opt<Expr> = OptionParser::expression, no_setter,

@@ -120,10 +120,14 @@ fn a_syntax_error_is_reported_once() {
         ("\"o\", ttl = \"30s\"", "expected an option name"),
         ("key = \"o\", ttl = \"30s\", wait = \"0s\"", "remove `wait`"),
         (
-            "key = \"o\", ttl = \"30s\", lease = x, guard = y",
+            "key = \"o\", ttl = \"30s\", lease = x, lease = y",
             "duplicate option `lease`",
         ),
-        ("key = \"o\", ttl = \"30s\", guard", "as in `lease = lock`"),
+        ("key = \"o\", ttl = \"30s\", lease", "as in `lease = lock`"),
+        (
+            "key = \"o\", ttl = \"30s\", fenced, guard = lock",
+            "did you mean `lease`?",
+        ),
         (
             "key = \"o\", ttl = \"30s\", hold_at_least = \"0s\"",
             "remove `hold_at_least`",

@@ -109,7 +109,3 @@ pub fn or_skip<F: FnOnce(LockError) -> R, R, T: FromSkip<R>>(
 pub fn or_else<T>(fallback: impl FnOnce(LockError) -> T, error: LockError) -> T {
     fallback(error)
 }
-
-/// Triggers the deprecation warning for the option `guard`.
-#[deprecated(note = "the option `guard` was renamed to `lease`")]
-pub const fn guard() {}

@@ -12,21 +12,6 @@ use crate::support::{Backend, backends, two_processes};
 
 const TTL: Duration = Duration::from_secs(60);
 
-#[tokio::test]
-async fn guard_option_is_a_deprecated_alias_of_the_lease_option() {
-    #[expect(deprecated, reason = "the alias must warn")]
-    #[redis_lock(key = "order:<id>", ttl = "30s", manager = locks, fenced, guard = lock)]
-    async fn key(locks: &LockManager, id: u64) -> Result<String, LockError> {
-        assert!(lock.fence().is_some());
-        Ok(lock.key().to_owned())
-    }
-
-    assert_eq!(
-        key(&LockManager::in_memory(), 7).await.unwrap(),
-        "lock:order:7"
-    );
-}
-
 /// Covers guarantee 5 (bounded time and memory).
 mod retention_longer_than_the_ttl {
     use super::*;

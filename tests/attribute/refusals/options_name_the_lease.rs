@@ -1,9 +1,8 @@
 #![allow(unused)]
-#![deny(deprecated)]
 
 use lock_runtime::{LockError, redis_lock};
 
-#[redis_lock(key = "o:<id>", ttl = "30s", guard = lock)]
+#[redis_lock(key = "o:<id>", ttl = "30s", fenced, guard = lock)]
 async fn f(id: u64) -> Result<(), LockError> {
     Ok(())
 }
