@@ -5,5 +5,6 @@
 mod api;
 mod cli;
 mod features;
+mod stored_data;
 mod telemetry;
 mod urls;
