@@ -1,6 +1,7 @@
-//! Programs, scripts and dashboards written against a released version keep working.
+//! Programs, scripts and dashboards written against the latest release keep working.
 //!
-//! These files record released interfaces. Add to them, but never change or remove what they check.
+//! These files record released interfaces. Change or remove what they check only with an upgrade
+//! step in the changelog. Never remove a case from `stored_data.rs`.
 
 mod api;
 mod cli;

@@ -1,19 +1,17 @@
 //! Uses the released API of `lock-runtime`. If these files stop compiling, so does a user's
-//! program. Only the tests in `deprecated.rs` run.
+//! program. Nothing in them runs.
 //!
 //! Every result type is written out, and generic arguments have only the bounds that the API
 //! requires.
 #![allow(
     dead_code,
     unused_variables,
-    deprecated,
     unreachable_pub,
     clippy::all,
     clippy::pedantic
 )]
 
 mod attribute;
-mod deprecated;
 mod enums;
 mod errors;
 mod faults;

@@ -1,5 +1,5 @@
 //! The Cargo features and the API behind them. The functions only have to compile.
-#![allow(dead_code, deprecated, clippy::needless_pass_by_value)]
+#![allow(dead_code, clippy::needless_pass_by_value)]
 
 use std::error::Error;
 use std::fmt::Debug;
