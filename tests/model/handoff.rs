@@ -4,8 +4,7 @@
 //! **Modelled:** the wait queue; reservations and their expiry; claims, including late ones; open
 //! hand-offs, and callers without `wait` that win their gaps;
 //! requests, replies and notifications with arbitrary delays, which covers stalled processes;
-//! waiters that retry or give up; clock drift; processes that run older releases, which write
-//! format 1 or format 2 (see `docs/protocol.md`).
+//! waiters that retry or give up; clock drift; other libraries, which do not queue.
 //!
 //! **Left out:** broken connections and requests that arrive after their caller gave up, which
 //! `single.rs` covers; hand-off within a process; the timed free window.
@@ -23,26 +22,24 @@ const DRIFT: Ticks = 1;
 /// one round, every process that can take a step takes one.
 const ROUNDS: usize = 12;
 
-/// The version of the library that a process runs.
+/// How a process locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Version {
-    Current,
-    /// The current version, called without `wait`. It sets the key if it is free, and releases
-    /// through the queue.
+enum Client {
+    /// This library, called with `wait`.
+    Queued,
+    /// This library, called without `wait`. It sets the key if it is free, and releases through the
+    /// queue.
     WithoutWait,
-    /// The library version that writes data format 2. It uses the queue, treats a reservation as a
-    /// short lease, and extends that lease in the background.
-    V2,
-    /// The library version that writes data format 1. It does not use the queue: it sets the key if
-    /// it is free, and deletes it on release.
-    V1,
+    /// Another library. It does not use the queue: it sets the key if it is free, and deletes it on
+    /// release.
+    Foreign,
 }
 
 /// The protocol, or a deliberately broken variant of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
     AsImplemented,
-    /// The body starts as soon as the notification arrives, without a claim, as in format 2.
+    /// The body starts as soon as the notification arrives, without a claim.
     ShortLease,
     /// A claim succeeds but leaves the reservation's expiry on the key.
     ClaimKeepsExpiry,
@@ -64,7 +61,7 @@ enum Variant {
 
 struct HandOff<const N: usize> {
     variant: Variant,
-    versions: [Version; N],
+    clients: [Client; N],
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -127,8 +124,6 @@ enum Step {
     ExecuteAcquire(usize),
     ReceiveGrant(usize),
     ReceiveNotification(usize),
-    /// The background extension of a short lease. It may never happen.
-    Extend(usize),
     /// The body ends, or the waiter gives up.
     SendRelease(usize),
     ExecuteRelease(usize),
@@ -182,12 +177,8 @@ impl<const N: usize> State<N> {
 }
 
 impl<const N: usize> HandOff<N> {
-    fn uses_short_lease(&self, process: usize) -> bool {
-        self.versions[process] == Version::V2 || self.variant == Variant::ShortLease
-    }
-
     fn queues(&self, process: usize) -> bool {
-        matches!(self.versions[process], Version::Current | Version::V2)
+        self.clients[process] == Client::Queued
     }
 
     /// Reserves the free lock for the first waiter, if there is one.
@@ -206,8 +197,7 @@ impl<const N: usize> HandOff<N> {
         // claims the reservation, or releases it.
         if waiter.stage == Stage::Waiting {
             waiter.stage = Stage::Notified;
-            if self.uses_short_lease(first) {
-                // A format 2 waiter derives this deadline from the server's timestamp.
+            if self.variant == Variant::ShortLease {
                 waiter.deadline = RESERVATION - DRIFT;
             }
         }
@@ -241,8 +231,7 @@ impl<const N: usize> HandOff<N> {
         } else {
             Stage::Waiting
         };
-        state.processes[process].passes_openly =
-            is_granted && self.versions[process] == Version::Current && is_queued && !was_owner;
+        state.processes[process].passes_openly = is_granted && is_queued && !was_owner;
         if !is_granted && queues && !is_queued {
             state.queue.push(process);
         }
@@ -258,11 +247,11 @@ impl<const N: usize> HandOff<N> {
             state.key = None;
             if let Some(&first) = state.queue.first()
                 && is_open
-                && self.versions[first] == Version::Current
             {
                 let count = &mut state.processes[first].open_handoffs;
                 *count = 2.min(*count + 1);
-            } else if self.versions[process] != Version::V1 && self.variant != Variant::IgnoresQueue
+            } else if self.clients[process] != Client::Foreign
+                && self.variant != Variant::IgnoresQueue
             {
                 self.reserve(state);
             }
@@ -293,15 +282,11 @@ impl<const N: usize> HandOff<N> {
             }
             Step::SendAcquire(at) => state.processes[at].send_acquire(Stage::Requesting),
             Step::ExecuteAcquire(at) => self.execute_acquire(state, at),
-            Step::ReceiveNotification(at) if !self.uses_short_lease(at) => {
+            Step::ReceiveNotification(at) if self.variant != Variant::ShortLease => {
                 state.processes[at].send_acquire(Stage::Claiming);
             }
             Step::ReceiveNotification(at) | Step::ReceiveGrant(at) => {
                 state.processes[at].start_body();
-            }
-            Step::Extend(at) => {
-                state.set_full_ttl(at);
-                state.processes[at].deadline = TTL - DRIFT;
             }
             Step::SendRelease(at) => {
                 state.processes[at] = Process {
@@ -384,13 +369,6 @@ impl<const N: usize> Model for HandOff<N> {
             if process.is_behind {
                 steps.push(Step::ProcessTick(at));
             }
-            if process.has_valid_lease()
-                && state
-                    .key
-                    .is_some_and(|key| key.owner == at && key.is_reservation)
-            {
-                steps.extend(self.uses_short_lease(at).then_some(Step::Extend(at)));
-            }
             match process.stage {
                 Stage::Idle => steps.push(Step::SendAcquire(at)),
                 Stage::Requesting | Stage::Claiming => steps.push(Step::ExecuteAcquire(at)),
@@ -430,18 +408,12 @@ impl<const N: usize> Model for HandOff<N> {
             Property::always("no grant lost", |_, state: &State<N>| {
                 (0..N).all(|at| !state.processes[at].has_valid_lease() || state.is_owner(at))
             }),
-            // This property uses the requested ttl, not the deadline that the library computes. It
-            // skips `V2` processes, which do not get a full lease, but it checks that they do not
-            // shorten the leases of other processes.
-            Property::always("full lease", |model: &Self, state: &State<N>| {
-                (0..N)
-                    .filter(|at| model.versions[*at] != Version::V2)
-                    .all(|at| {
-                        let Process {
-                            stage, full_lease, ..
-                        } = state.processes[at];
-                        stage != Stage::Running || full_lease == 0 || state.is_owner(at)
-                    })
+            // This property uses the requested ttl, not the deadline that the library computes.
+            Property::always("full lease", |_, state: &State<N>| {
+                (0..N).all(|at| {
+                    let process = state.processes[at];
+                    process.stage != Stage::Running || process.full_lease == 0 || state.is_owner(at)
+                })
             }),
             Property::always("no orphan", |_, state: &State<N>| {
                 state
@@ -476,16 +448,12 @@ impl<const N: usize> Model for HandOff<N> {
             ),
         ];
         // These properties confirm that the search reaches timely claims, late claims and expired
-        // reservations. Process 0 runs the current version, and gets a reservation only if the
-        // other process uses the queue.
-        if self.versions[1] == Version::Current {
-            properties.push(Property::sometimes(
-                "a hand-off is open",
-                |_, state: &State<N>| state.processes[0].open_handoffs > 0,
-            ));
-        }
+        // reservations. Process 0 gets a reservation only if the other process uses the queue.
         if self.queues(1) {
             properties.extend([
+                Property::sometimes("a hand-off is open", |_, state: &State<N>| {
+                    state.processes[0].open_handoffs > 0
+                }),
                 Property::sometimes("a claim is in time", |_, state: &State<N>| {
                     state.processes[0].stage == Stage::Claiming && state.is_owner(0)
                 }),
@@ -509,31 +477,25 @@ impl<const N: usize> Callers for HandOff<N> {
 }
 
 #[test]
-fn handoff_is_safe_and_fair_between_current_and_older_library_versions() {
-    use Version::{Current, V1, V2, WithoutWait};
+fn handoff_is_safe_and_fair_beside_each_kind_of_client() {
+    use Client::{Foreign, Queued, WithoutWait};
 
     let variant = Variant::AsImplemented;
-    for versions in [
-        [Current, Current],
-        [Current, V2],
-        [Current, V1],
-        [Current, WithoutWait],
-    ] {
+    for clients in [[Queued, Queued], [Queued, Foreign], [Queued, WithoutWait]] {
         holds(
-            &format!("hand-off, {versions:?}"),
-            HandOff { variant, versions },
+            &format!("hand-off, {clients:?}"),
+            HandOff { variant, clients },
         );
     }
     if is_long() {
-        for versions in [
-            [Current, Current, Current],
-            [Current, Current, V2],
-            [Current, V2, V1],
-            [Current, Current, WithoutWait],
+        for clients in [
+            [Queued, Queued, Queued],
+            [Queued, Queued, Foreign],
+            [Queued, Queued, WithoutWait],
         ] {
             holds(
-                &format!("hand-off, {versions:?}"),
-                HandOff { variant, versions },
+                &format!("hand-off, {clients:?}"),
+                HandOff { variant, clients },
             );
         }
     }
@@ -563,7 +525,7 @@ fn checker_rejects_each_broken_protocol() {
             &format!("{variant:?}"),
             HandOff {
                 variant,
-                versions: [Version::Current; 2],
+                clients: [Client::Queued; 2],
             },
             property,
         );
@@ -574,7 +536,7 @@ fn checker_rejects_each_broken_protocol() {
 fn checker_rejects_an_open_handoff_by_the_winner_of_a_gap() {
     let model = HandOff {
         variant: Variant::AlwaysOpen,
-        versions: [Version::Current, Version::WithoutWait],
+        clients: [Client::Queued, Client::WithoutWait],
     };
     breaks("AlwaysOpen", model, "one gap for each waiter");
 }

@@ -2,9 +2,9 @@
 //!
 //! **Modelled:** reservations in a string or a sorted set, and their expiry; open hand-offs; late
 //! claims and duplicate requests; waiters that stall, die or give up; which waiters are told when to retry;
-//! fencing tokens; clients that do not queue; lock releases by an older client that writes format 2
-//! (see `docs/protocol.md`). A waiter whose deadline has passed counts as dead. A call without
-//! `wait` is modelled as a request followed by leaving the queue.
+//! fencing tokens; clients that do not queue; holders whose ACL denies sorted sets. A waiter whose
+//! deadline has passed counts as dead. A call without `wait` is modelled as a request followed by
+//! leaving the queue.
 //!
 //! **Left out:** clock drift and messages in flight, which `handoff.rs` covers. Here a request and
 //! its reply are one step, and any time can pass between steps. A multi-key call acquires like a
@@ -51,11 +51,11 @@ enum Mode {
 enum Client {
     /// Uses the queue. Writers get fencing tokens.
     Queued(Mode),
-    /// Ignores the queue: an earlier version, redis-py, or an uncontended `SET NX` and its release.
+    /// Ignores the queue: another library, or an uncontended `SET NX` and its release.
     Outsider(Mode),
-    /// An exclusive holder that writes format 2. When it releases the lock, it stores a reservation
-    /// for the first waiter as a string, even if that waiter wants a read lock or a permit.
-    V2,
+    /// A writer that never waits, and whose ACL denies sorted sets. Its release reserves the lock as
+    /// a string, even if the first waiter wants a read lock or a permit.
+    StringsOnly,
 }
 
 /// The protocol, or a deliberately broken variant of it.
@@ -258,7 +258,7 @@ impl<const N: usize> WaitQueue<N> {
     fn mode(&self, at: usize) -> Mode {
         match self.clients[at] {
             Client::Queued(mode) | Client::Outsider(mode) => mode,
-            Client::V2 => Mode::Writer,
+            Client::StringsOnly => Mode::Writer,
         }
     }
 
@@ -419,7 +419,7 @@ impl<const N: usize> WaitQueue<N> {
                 let has_reserved = self.advance(state);
                 self.tell_watchers(state, at, has_reserved, state.queue.len() < entries);
             }
-            Client::V2 if was_holder => {
+            Client::StringsOnly if was_holder => {
                 let head = state.live_entries().next();
                 state.queue.drain(
                     ..state
@@ -430,9 +430,10 @@ impl<const N: usize> WaitQueue<N> {
                 );
                 if let Some(head) = head {
                     state.reserve(head, true);
+                    self.tell_watchers(state, at, true, true);
                 }
             }
-            Client::V2 | Client::Outsider(_) => {}
+            Client::StringsOnly | Client::Outsider(_) => {}
         }
     }
 
@@ -729,11 +730,7 @@ impl<const N: usize> Model for WaitQueue<N> {
             Property::always(PROGRESS, |model: &Self, state: &State<N>| {
                 (0..N).all(|at| !state.stages[at].is_waiting() || model.serves_alone(state, at))
             }),
-        ];
-        // When a format 2 client releases the lock, it shortens the queue without telling any
-        // waiter when to retry. Waiters then have to poll, so prompt progress is not required.
-        if !self.clients.contains(&Client::V2) {
-            properties.push(Property::always(
+            Property::always(
                 PROMPT_PROGRESS,
                 |model: &Self, state: &State<N>| match state
                     .stages
@@ -743,8 +740,8 @@ impl<const N: usize> Model for WaitQueue<N> {
                     Some(dead) => model.serves_promptly(state, dead),
                     None => (0..N).all(|stalled| model.serves_promptly(state, stalled)),
                 },
-            ));
-        }
+            ),
+        ];
         properties.extend(self.coverage());
         Self::and_each_holds(N, properties)
     }
@@ -783,19 +780,19 @@ fn queue_is_safe_and_fair_in_every_mode() {
 }
 
 #[test]
-fn queue_is_safe_and_fair_with_older_or_non_queueing_clients() {
+fn queue_is_safe_and_fair_beside_clients_that_do_not_queue() {
     check([WRITER, READER, READER, Client::Outsider(Mode::Writer)]);
     check([WRITER, WRITER, READER, Client::Outsider(Mode::Reader)]);
     check([WRITER, PERMIT, PERMIT, Client::Outsider(Mode::Permit)]);
-    check([WRITER, READER, READER, Client::V2]);
-    check([PERMIT, PERMIT, PERMIT, Client::V2]);
+    check([WRITER, READER, READER, Client::StringsOnly]);
+    check([PERMIT, PERMIT, PERMIT, Client::StringsOnly]);
 }
 
 #[test]
 fn checker_rejects_each_broken_protocol() {
     let readers = [WRITER, WRITER, READER, READER];
     let permits = [WRITER, PERMIT, PERMIT, PERMIT];
-    let upgrade = [WRITER, READER, READER, Client::V2];
+    let restricted = [WRITER, READER, READER, Client::StringsOnly];
     for (variant, clients, property) in [
         (Variant::WriterReplacesReaders, readers, WRITER_ALONE),
         (Variant::LateClaimSucceeds, readers, WRITER_ALONE),
@@ -803,7 +800,7 @@ fn checker_rejects_each_broken_protocol() {
         (Variant::ReservationsAreNotCounted, permits, PERMIT_LIMIT),
         (Variant::ReadersIgnoreQueue, readers, WRITER_FIRST),
         (Variant::ReservesOne, readers, READERS_TOGETHER),
-        (Variant::NoAdvanceAfterGrant, upgrade, READERS_TOGETHER),
+        (Variant::NoAdvanceAfterGrant, restricted, READERS_TOGETHER),
         (Variant::ReservesOnlyFreeKey, permits, PERMIT_PASSED_ON),
         (Variant::JoinsAtHead, permits, PERMIT_ORDER),
         (Variant::JoinsAtHead, readers, WRITER_ORDER),

@@ -189,6 +189,19 @@ async fn leftover_entry_does_not_block_a_free_lock() {
     }
 }
 
+/// Guarantee 4: only a real waiter holds new readers back.
+#[tokio::test]
+async fn leftover_entry_does_not_block_new_readers() {
+    let server = RedisServer::start().await;
+    let locks = connect(&server).await;
+    store_set(&server, TOKEN).await;
+    for mode in [READER, SEVERAL] {
+        leave_format_2_entry(&server).await;
+        acquire_and_release(mode(&locks).shared()).await;
+        assert_every_key_expires(&server).await;
+    }
+}
+
 /// Guarantees 5 and 10: the entry is before, between or behind two waiting processes.
 #[tokio::test]
 async fn leftover_entry_does_not_block_waiters_in_any_position() {

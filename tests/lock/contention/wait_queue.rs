@@ -251,47 +251,21 @@ async fn waiter_does_not_get_the_lock_until_it_claims_its_reservation() {
     two.wait_until_empty().await;
 }
 
-/// A stalled waiter delays the others by at most 1 s, even if its queue entry requests a longer
-/// reservation (guarantee 10).
+/// A stalled waiter delays the others by at most 1 s (guarantee 10).
 #[tokio::test]
 async fn reservation_lasts_at_most_a_second() {
-    for (is_older, lasts) in [(false, 900), (true, 1_000)] {
-        let two = Processes::<2>::patient().await;
-        let held = two.held().await;
-        let waiter = two.waiter(1).await;
-        two.receive_notifications(0).await;
-        two.proxies[1].requests(Flow::Hold);
-        if is_older {
-            let entry: String = two.server.call(&["LINDEX", QUEUE, "0"]).await;
-            let parts: Vec<_> = entry.split(' ').collect();
-            two.server
-                .call::<()>(&[
-                    "LSET",
-                    QUEUE,
-                    "0",
-                    &format!("{} 30000 {}", parts[0], parts[2]),
-                ])
-                .await;
-        }
-        let monitor = Monitor::attach(&two.server);
-        release(held).await;
-        let seen = monitor.settled().await;
-        let reserves = |command: &&Executed| command.is("SET") && command.args[1] == KEY;
-        assert_eq!(
-            seen.iter().find(reserves).unwrap().args[3..],
-            ["PX", &lasts.to_string()]
-        );
-        // The notification must start with 0 instead of the server time. An older waiter that uses
-        // data format 2 (see `docs/protocol.md`) would treat a recent time as the start of a lease.
-        let message = &seen
-            .iter()
-            .find(|command| command.is("PUBLISH") && !command.args[2].is_empty())
-            .unwrap()
-            .args[2];
-        assert!(message.starts_with("0 "), "{message}");
-        two.proxies[1].pass();
-        waiter.await.unwrap().unwrap().release().await;
-    }
+    let two = Processes::<2>::patient().await;
+    let held = two.held().await;
+    let waiter = two.waiter(1).await;
+    two.receive_notifications(0).await;
+    two.proxies[1].requests(Flow::Hold);
+    let monitor = Monitor::attach(&two.server);
+    release(held).await;
+    let seen = monitor.settled().await;
+    let reserves = |command: &&Executed| command.is("SET") && command.args[1] == KEY;
+    assert_eq!(seen.iter().find(reserves).unwrap().args[3..], ["PX", "900"]);
+    two.proxies[1].pass();
+    waiter.await.unwrap().unwrap().release().await;
 }
 
 /// Covers guarantee 3 (no orphaned locks).

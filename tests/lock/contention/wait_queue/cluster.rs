@@ -82,7 +82,7 @@ async fn reservation_message_from_another_node_is_ignored() {
     let now = seconds * 1000 + micros / 1000;
     sent(&proxies, KEY);
     let _: i64 = elsewhere
-        .call(&["PUBLISH", channel, &format!("{name} {now} {now} {token}")])
+        .call(&["PUBLISH", channel, &format!("{name} 0 {now} {token}")])
         .await;
     // Publish a second message through the same node. It makes the waiter retry, which shows that
     // the first message has arrived too.
@@ -289,12 +289,8 @@ async fn shard_channel_message_makes_the_waiter_send_a_claim() {
         ["PUBLISH", channel]
     };
     sent(&proxies, QUEUE);
-    node.call::<()>(&[
-        publish,
-        channel,
-        &format!("{name} 99999999999999 0 {token}"),
-    ])
-    .await;
+    node.call::<()>(&[publish, channel, &format!("{name} 0 0 {token}")])
+        .await;
     eventually("the waiter sends a claim", PATIENCE / 2, async || {
         sent(&proxies, QUEUE) > 0
     })

@@ -40,18 +40,6 @@ async fn waiters_keep_their_order_while_the_lock_is_held_past_the_entry_expiry()
     release(second.await.unwrap().unwrap()).await;
 }
 
-/// Older waiters that use data format 3 (see `docs/protocol.md`) renew their entries only every
-/// 10 s, so they rely on the longer expiry that they set.
-#[tokio::test]
-async fn waiter_does_not_shorten_the_expiry_of_the_queue() {
-    let three = Processes::<3>::patient().await;
-    let _held = three.held().await;
-    let _first = three.waiter(1).await;
-    three.server.call::<()>(&["PEXPIRE", QUEUE, "30000"]).await;
-    let _second = three.waiter(2).await;
-    assert!(three.server.pttl(QUEUE).await > 15_000);
-}
-
 #[tokio::test]
 async fn process_keeps_its_queue_position_while_some_of_its_waiters_time_out() {
     let three = Processes::<3>::patient().await;

@@ -361,7 +361,7 @@ async fn disconnected_process_is_skipped() {
 async fn entries_of_dead_processes_block_nobody() {
     let two = Processes::<2>::start().await;
     for n in 0..5 {
-        let entry = format!("queue:0000000{n}:1 30000 a-token-of-the-dead-{n}");
+        let entry = format!("queue:0000000{n}:1 99999999999999 dead-{n} reserved exclusive 1");
         let _: i64 = two.server.call(&["RPUSH", QUEUE, &entry]).await;
     }
     let _: i64 = two.server.call(&["RPUSH", QUEUE, "nonsense"]).await;
@@ -389,7 +389,11 @@ async fn release_skips_a_stale_queue_entry_of_the_holder_itself() {
             .server
             .call(&["PUBSUB", "CHANNELS", &format!("queue:{mark}:*")])
             .await;
-        let stale = format!("{} 30000 {}", channels[0], held.token());
+        let stale = format!(
+            "{} 99999999999999 {} reserved exclusive 1",
+            channels[0],
+            held.token()
+        );
         let _: i64 = two.server.call(&["LPUSH", QUEUE, &stale]).await;
         if is_lost {
             two.server.set_px(KEY, "someone else", 60_000).await;

@@ -259,15 +259,15 @@ async fn queue_entry_of_a_dead_or_expired_writer_does_not_block_readers() {
     }
 }
 
-/// A release by an older version that uses data format 2 (see `docs/protocol.md`) stores the
-/// reservation as a string, even if the first waiter is a reader.
+/// A holder whose ACL denies sorted sets stores the reservation as a string, even if the first waiter
+/// is a reader.
 #[tokio::test]
-async fn readers_claim_a_reservation_written_by_an_older_version() {
+async fn readers_claim_a_reservation_that_is_a_string() {
     let three = Processes::<3>::patient().await;
-    three.server.set_px(KEY, "an earlier version", 60_000).await;
+    three.server.set_px(KEY, "a holder", 60_000).await;
     let readers = [three.join(1, READER).await, three.join(2, READER).await];
     let reserve = "local channel, value = string.match(redis.call('LPOP', KEYS[2]), '^(%S+) %d+ (.*)$') \
-                   redis.call('SET', KEYS[1], value, 'PX', 60000) redis.call('PUBLISH', channel, '1 1 ' .. value)";
+                   redis.call('SET', KEYS[1], value, 'PX', 60000) redis.call('PUBLISH', channel, '0 1 ' .. value)";
     three
         .server
         .call::<()>(&["EVAL", reserve, "2", KEY, QUEUE])

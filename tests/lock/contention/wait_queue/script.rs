@@ -42,8 +42,6 @@ fn require(property: &'static str, holds: bool) -> Checked {
 struct Caller {
     token: String,
     mode: Mode,
-    /// The number of keys in its entry. An earlier version also queues multi-key calls.
-    keys: u64,
     stage: Stage,
 }
 
@@ -62,7 +60,7 @@ impl Caller {
             Mode::Shared => "shared",
             Mode::Permits(_) => "permit",
         };
-        format!(" reserved {mode} {}", self.keys)
+        format!(" reserved {mode} 1")
     }
 
     fn value(&self) -> String {
@@ -131,7 +129,6 @@ impl Run {
                 _ => format!("t{number}."),
             },
             mode,
-            keys: 1 + u64::from(self.random.one_in(8)),
             stage: Stage::Idle,
         });
         number

@@ -68,7 +68,7 @@ local function serve(lock, entry, reserves)
     return false
   elseif not is_own and not notify(lock, entry, '') then
     return true
-  elseif is_open and not holder and not is_own and entry.deadline and not entry.limit then
+  elseif is_open and not holder and not is_own and not entry.limit then
     -- The entry stays first until its waiter has the lock.
     lock.next_in = 0
     return false
@@ -79,7 +79,6 @@ local function serve(lock, entry, reserves)
     return false
   end
   if not is_own then
-    -- Format 2 put the server time first, and its waiters derive a short lease from it. With 0 they claim the lock too.
     notify(lock, entry, '0 ' .. ms(since) .. ' ' .. entry.value)
   end
   lock.next_in = entry.length + 1
@@ -124,10 +123,6 @@ end
 local function message_to_first(lock, entry)
   if is_yielding then
     return 'free ' .. entry.value
-  elseif not entry.deadline then
-    -- An entry without a deadline is of format 2. Its waiter does not know `next`, and retries on its own timer. So it gets
-    -- an empty message, which only tests whether its process is still there.
-    return ''
   end
   local delay = lock.next_in
   if entry.limit then
@@ -285,15 +280,12 @@ end
 --   holder_queues   0 if the holder will not release through the queue
 --   head_expires    the ms until the first entry expires, unless its process renews it
 local function describe_entry(lock, has_joined)
-  -- Earlier versions may need the queue for longer.
-  if redis.call('PTTL', lock.queue) < tonumber(args.entry_life) then
-    redis.pcall('PEXPIRE', lock.queue, ms(args.entry_life))
-  end
+  redis.pcall('PEXPIRE', lock.queue, ms(args.entry_life))
   local holder_queues = not (has_joined or lock.position == 0) or notify_holder(lock)
-  local deadline = first_entry(lock).deadline
+  -- `advance` and `notify_first` leave no malformed entry at the front.
   return {
     'ahead', lock.position, 'yielding', is_yielding and 1 or 0, 'holder_queues', holder_queues and 1 or 0,
-    'head_expires', deadline and deadline - now or -1
+    'head_expires', first_entry(lock).deadline - now
   }
 end
 
@@ -303,7 +295,7 @@ local function describe_holder(lock, reply)
   local value, left = find_conflict(lock)
   if not value and lock.position ~= 0 then
     local entry = first_entry(lock)
-    value = entry and entry.token and entry.token .. args.suffix
+    value = entry and entry.token .. args.suffix
   end
   if value and is_reservation(value) or type(redis.pcall('GET', lock.key)) == 'string' then
     return left or RESERVATION, {#value, string.sub(value, 1, MAX_VALUE)}

@@ -1,12 +1,10 @@
 -- The entries of a wait queue, and the messages to their processes. This is prepended to queue.lua.
 --
 -- A queue is a list with one entry for each waiting process: 'CHANNEL DEADLINE TOKEN reserved MODE KEYS'. Everything from the
--- token on is the entry's *value*, which a reservation writes to the lock. KEYS is 1, unless an earlier version has queued a
--- multi-key call, whose entry is served like any other. Format 2 wrote 'CHANNEL MS TOKEN' instead.
+-- token on is the entry's *value*, which a reservation writes to the lock. KEYS is written as 1, and ignored.
 
 -- A stalled waiter may delay the next one by a second, including that waiter's request.
 local RESERVATION = 900
-local LONGEST_FORMAT_2_RESERVATION = 1000
 
 local function is_reservation(value)
   return string.find(value, ' reserved %a+ %d+$') ~= nil
@@ -14,17 +12,15 @@ end
 
 -- Returns an entry. Its `length` is that of its reservation, and is not positive if the entry has expired or is malformed.
 local function parse_entry(text)
-  local channel, number, value = string.match(text, '^(%S+) (%d+) (.*)$')
+  local channel, deadline, value = string.match(text, '^(%S+) (%d+) (.*)$')
   local token, mode = string.match(value or '', '^(.*) reserved (%a+) %d+$')
-  local entry = {text = text, channel = channel, value = value, token = token or value, length = 0}
+  local entry = {channel = channel, value = value, token = token, length = 0}
   if token then
-    entry.deadline = tonumber(number)
+    entry.deadline = tonumber(deadline)
     -- Waiters that become unresponsive together expire together, and so do their reservations.
     entry.length = math.min(RESERVATION, entry.deadline - now)
     -- The number of holders that the waiter tolerates, as shared_acquire.lua expects it.
     entry.limit = mode == 'shared' and '0' or mode == 'permit' and string.match(token, '%d+$')
-  elseif number then
-    entry.length = math.min(tonumber(number), LONGEST_FORMAT_2_RESERVATION)
   end
   return entry
 end
