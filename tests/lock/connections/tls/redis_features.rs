@@ -3,6 +3,9 @@
 
 use std::{env, fs};
 
+use lock_runtime::redis::{Client, ErrorKind};
+use tests::managers::patient_config;
+
 use super::trust::{lock_and_release, ran_with_its_own_roots, set_system_root};
 use super::*;
 
@@ -39,6 +42,27 @@ async fn client_key_must_be_pkcs8_only_without_rustls() {
             assert_mentions(&connected.unwrap_err(), &["must be PKCS#8"]);
         }
     }
+}
+
+/// The features of this crate do not weaken the application's own client. With native TLS, `redis`
+/// always accepts the fragment.
+#[tokio::test]
+async fn insecure_fragment_does_not_disable_verification_in_the_redis_crate() {
+    if !uses_rustls() {
+        return;
+    }
+    let authority = Authority::new();
+    let secure = TlsServer::start(&authority, &NAMES, false).await;
+    secure.server.config_set("tls-auth-clients", "no").await;
+    // The manager installs the crypto provider.
+    let builder = patient().tls(Tls::new().danger_accept_invalid_certs());
+    lock_and_release(&builder.connect(&secure.url()).await.unwrap(), "a").await;
+
+    let client = Client::open(format!("{}/#insecure", secure.url())).unwrap();
+    let config = patient_config();
+    let connecting = client.get_multiplexed_async_connection_with_config(&config);
+    let error = connecting.await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidClientConfig, "{error}");
 }
 
 /// OpenSSL 3.0's `x509 -req` has made this certificate. rustls rejects its version before it compares
