@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      # `rolling` builds every earlier release from the history.
+      # `rolling` builds the latest release from the history.
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0

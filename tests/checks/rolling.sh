@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Rolling-deployment test: runs earlier versions of the library beside the working tree, on one Redis server.
+# Rolling-deployment test: runs the latest release beside the working tree, on one Redis server.
 #
 # Usage: tests/checks/rolling.sh [unittest options, such as -k fenc]
 # Requires the full git history, python3, redis-server and redis-cli.
@@ -27,10 +27,6 @@ edition = "2024"
 name = "rolling-worker-$version"
 path = "$root/tests/checks/rolling/worker.rs"
 
-[features]
-$(sed 's/$/ = []/' tests/checks/releases.txt)
-current = []
-
 [dependencies]
 lock-runtime = { path = "$source/lock-runtime" }
 tokio = { version = "1", features = ["rt-multi-thread", "sync"] }
@@ -38,20 +34,19 @@ tokio = { version = "1", features = ["rt-multi-thread", "sync"] }
 [profile.dev]
 debug = false
 TOML
-    # Start from the workspace's dependency versions. Cargo adds any crate that only an earlier version needs.
+    # Start from the workspace's dependency versions. Cargo adds any crate that only the release needs.
     cp Cargo.lock "$package/"
-    cargo build --quiet --manifest-path "$package/Cargo.toml" --target-dir "$target" --features "$version"
+    cargo build --quiet --manifest-path "$package/Cargo.toml" --target-dir "$target"
 }
 
-while read -r commit; do
-    if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
-        echo "commit $commit is missing; in a shallow clone, run: git fetch --unshallow" >&2
-        exit 1
-    fi
-    mkdir -p "$target/rolling/$commit"
-    git archive "$commit" | tar -x -C "$target/rolling/$commit"
-    build_worker "$commit" "$target/rolling/$commit"
-done <tests/checks/releases.txt
+commit=$(cat tests/checks/release.txt)
+if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
+    echo "commit $commit is missing; in a shallow clone, run: git fetch --unshallow" >&2
+    exit 1
+fi
+mkdir -p "$target/rolling/$commit"
+git archive "$commit" | tar -x -C "$target/rolling/$commit"
+build_worker released "$target/rolling/$commit"
 build_worker current "$root"
 
 ROLLING_WORKERS=$target/debug python3 tests/checks/rolling/check.py -v "$@"

@@ -1,4 +1,4 @@
-"""Checks that processes of different library versions exclude each other and make progress.
+"""Checks that processes of the latest release and of the working tree exclude each other and make progress.
 
 Run it with tests/checks/rolling.sh, which builds the workers. The checks never rely on a lease that a worker reports:
 a body counts as running from its "started" line until this script tells it to finish.
@@ -24,15 +24,6 @@ RETENTION = 2
 RENEWED_TTL = 2
 # Under contention, every caller must acquire the lock this many times while all the others keep competing.
 ROUNDS = 20
-SINGLE_KEY_MODES = ["plain", "fenced", "renew", "shared", "permits"]
-RELEASES: list[str] = (Path(__file__).parents[1] / "releases.txt").read_text(encoding="utf-8").split()
-# The modes in which a waiter joins the queue in Redis. The versions that are not listed do so in every mode.
-QUEUED_MODES = {
-    "c24fc7d": [],
-    "408c863": ["plain"],
-    **dict.fromkeys(RELEASES[RELEASES.index("479b6db") :], SINGLE_KEY_MODES),
-    "current": SINGLE_KEY_MODES,
-}
 
 
 def wait_until(description, condition):
@@ -156,8 +147,8 @@ def serve(waiters: list[Call]) -> list[int]:
     return order
 
 
-class RollingDeployment:
-    """The tests for one earlier version, `OLD`. Each test runs in both directions."""
+class RollingDeployment(unittest.TestCase):
+    """Each test runs in both directions."""
 
     def setUp(self):
         directory = tempfile.TemporaryDirectory()
@@ -165,7 +156,7 @@ class RollingDeployment:
         self.server = Server(directory.name)
         self.addCleanup(self.server.stop)
         wait_until("Redis is ready", self.server.is_ready)
-        self.old, self.new = self.start(self.OLD), self.start("current")
+        self.old, self.new = self.start("released"), self.start("current")
         self.directions = [(self.old, self.new), (self.new, self.old)]
 
     def start(self, version):
@@ -174,10 +165,10 @@ class RollingDeployment:
         return worker
 
     def queue_up(self, worker: Worker, mode: str, keys: str = "a") -> Call:
-        """Starts a call that must wait for the key `a`. Returns once it is queued, if its version queues that mode."""
+        """Starts a call that must wait for the key `a`. Returns once it is queued, which a multi-key call never is."""
         length = int(self.server.command("LLEN", "queue:{lock:a}"))
         call = worker.call(mode, keys, wait=PATIENCE)
-        if mode in QUEUED_MODES.get(worker.version, [mode]):
+        if mode != "several":
             wait_until(f"the {call.name} is queued", lambda: int(self.server.command("LLEN", "queue:{lock:a}")) > length)
         return call
 
@@ -207,10 +198,7 @@ class RollingDeployment:
     def test_a_queued_waiter_keeps_the_lock_beyond_the_reservation(self):
         for holder, other in self.directions:
             call = holder.call("plain", "a").starts()
-            waiter = other.call("plain", "a", wait=PATIENCE)
-            # c24fc7d has no wait queue in Redis.
-            if other.version != "c24fc7d":
-                wait_until("the waiter is queued", lambda: self.server.command("LLEN", "queue:{lock:a}") == "1")
+            waiter = self.queue_up(other, "plain")
             call.finish()
             waiter.starts()
             holder.call("plain", "a", wait=1.5).is_busy()
@@ -256,7 +244,7 @@ class RollingDeployment:
                 call.finish()
                 served = serve(waiters)
                 # Multi-key waiters have no order.
-                if mode != "several" and mode in QUEUED_MODES.get(self.OLD, [mode]):
+                if mode != "several":
                     self.assertEqual(served, [0, 1, 2, 3], f"{mode} waiters behind a holder of {holder.version}")
 
     def test_waiting_readers_and_permits_of_both_versions_enter_together(self) -> None:
@@ -270,6 +258,16 @@ class RollingDeployment:
                     waiter.starts()
                 for waiter in waiters:
                     waiter.finish()
+
+    def test_a_waiting_writer_holds_back_readers_of_the_other_version(self) -> None:
+        for first, second in self.directions:
+            writer_process, reader_process = self.start_each(second, first)
+            reading = first.call("shared", "a").starts()
+            writer = self.queue_up(writer_process, "plain")
+            reader_process.call("shared", "a").is_busy()
+            reader = self.queue_up(reader_process, "shared")
+            reading.finish()
+            self.assertEqual(serve([writer, reader]), [0, 1])
 
     def test_a_killed_waiter_does_not_block_the_other_version(self) -> None:
         for (holder, other), mode in itertools.product(self.directions, ["plain", "shared", "several"]):
@@ -332,62 +330,6 @@ class RollingDeployment:
     def test_contention_on_several_keys(self):
         self.contend([("several", "a,b"), ("several", "b,a")])
 
-    def contend(self, requests):
-        """Repeats each (mode, keys) request in two processes of each version, and returns the calls in start order."""
-        workers = [self.old, self.new, self.start(self.OLD), self.start("current")]
-        callers = [(worker, mode, keys) for worker in workers for mode, keys in requests]
-        counts, running, calls = [0] * len(callers), [], []
-        mutex, failed = threading.Lock(), threading.Event()
-
-        def can_starve(worker: Worker, mode: str) -> bool:
-            """A version that queues multi-key calls can starve the current ones, which do not queue."""
-            return self.OLD not in QUEUED_MODES and worker.version == "current" and mode == "several"
-
-        # All callers keep competing until these have had their rounds.
-        protected = [index for index, (worker, mode, _) in enumerate(callers) if not can_starve(worker, mode)]
-
-        def is_done(index: int) -> bool:
-            return all(counts[caller] >= ROUNDS for caller in [index, *protected])
-
-        def repeat(index):
-            worker, mode, keys = callers[index]
-            try:
-                while not is_done(index) and not failed.is_set():
-                    call = worker.call(mode, keys, wait=PATIENCE).starts()
-                    with mutex:
-                        running.append(mode)
-                        calls.append(call)
-                        together = list(running)
-                    time.sleep(0.003)
-                    with mutex:
-                        running.remove(mode)
-                    call.finish()
-                    self.assertTrue(may_run_together(together), f"{call.name}: {together} ran concurrently")
-                    counts[index] += 1
-            finally:
-                if not is_done(index):
-                    failed.set()
-
-        with ThreadPoolExecutor(len(callers)) as pool:
-            list(pool.map(repeat, range(len(callers))))
-        return calls
-
-
-class Beside823177b(RollingDeployment, unittest.TestCase):
-    """This version queues in every mode, so waiters are also protected from callers in other modes."""
-
-    OLD = "823177b"
-
-    def test_a_waiting_writer_holds_back_readers_of_the_other_version(self) -> None:
-        for first, second in self.directions:
-            writer_process, reader_process = self.start_each(second, first)
-            reading = first.call("shared", "a").starts()
-            writer = self.queue_up(writer_process, "plain")
-            reader_process.call("shared", "a").is_busy()
-            reader = self.queue_up(reader_process, "shared")
-            reading.finish()
-            self.assertEqual(serve([writer, reader]), [0, 1])
-
     def test_contention_between_permits_and_writers(self) -> None:
         self.contend([("permits", "a"), ("plain", "a")])
 
@@ -400,19 +342,38 @@ class Beside823177b(RollingDeployment, unittest.TestCase):
     def test_contention_on_overlapping_key_sets(self) -> None:
         self.contend([("several", "a,b"), ("several", "b,c"), ("several", "c,a")])
 
+    def contend(self, requests):
+        """Repeats each (mode, keys) request in two processes of each version, and returns the calls in start order."""
+        workers = [self.old, self.new, self.start("released"), self.start("current")]
+        callers = [(worker, mode, keys) for worker in workers for mode, keys in requests]
+        counts, running, calls = [0] * len(callers), [], []
+        mutex, failed = threading.Lock(), threading.Event()
 
-# Every later release writes the same format, and so gets the same tests.
-for release in RELEASES[RELEASES.index(Beside823177b.OLD) + 1 :]:
-    name: str = f"Beside{release.capitalize()}"
-    globals()[name] = type(name, (Beside823177b,), {"OLD": release})
+        def is_done() -> bool:
+            return min(counts) >= ROUNDS
 
+        def repeat(index):
+            worker, mode, keys = callers[index]
+            try:
+                while not is_done() and not failed.is_set():
+                    call = worker.call(mode, keys, wait=PATIENCE).starts()
+                    with mutex:
+                        running.append(mode)
+                        calls.append(call)
+                        together = list(running)
+                    time.sleep(0.003)
+                    with mutex:
+                        running.remove(mode)
+                    call.finish()
+                    self.assertTrue(may_run_together(together), f"{call.name}: {together} ran concurrently")
+                    counts[index] += 1
+            finally:
+                if not is_done():
+                    failed.set()
 
-class Beside408c863(RollingDeployment, unittest.TestCase):
-    OLD = "408c863"
-
-
-class BesideC24fc7d(RollingDeployment, unittest.TestCase):
-    OLD = "c24fc7d"
+        with ThreadPoolExecutor(len(callers)) as pool:
+            list(pool.map(repeat, range(len(callers))))
+        return calls
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-//! One process of a rolling deployment. `tests/checks/rolling.sh` compiles this file against each version
-//! of the library.
+//! One process of a rolling deployment. `tests/checks/rolling.sh` compiles this file against the latest
+//! release and the working tree.
 //!
 //! The first argument is the Redis URL. Commands arrive on standard input, and each call runs in
 //! its own task:
@@ -38,12 +38,9 @@ async fn plain(key: &str, call: Call) -> Result<(), LockError> {
     call.body(None).await
 }
 
-#[cfg_attr(feature = "c24fc7d", redis_lock(key = "<key>", ttl = "60s", wait = call.wait, fenced, guard = lock))]
-#[cfg_attr(not(feature = "c24fc7d"), redis_lock(key = "<key>", ttl = "60s", wait = call.wait, fenced, lease = lock))]
+#[redis_lock(key = "<key>", ttl = "60s", wait = call.wait, fenced, lease = lock)]
 async fn fenced(key: &str, call: Call) -> Result<(), LockError> {
-    // `fence()` returns a `u64` in commit c24fc7d and an `Option<u64>` in later versions. `into()`
-    // accepts both.
-    call.body(lock.fence().into()).await
+    call.body(lock.fence()).await
 }
 
 #[redis_lock(key = "<key>", ttl = "60s", wait = call.wait, shared)]
