@@ -156,7 +156,7 @@ fn function_with_a_permitted_transaction_attribute_keeps_its_lock() {
     assert!(run_while_held("stock", sell()).unwrap_err().is_busy());
 }
 
-/// With the opposite order, this version could deadlock with an earlier one.
+/// With the opposite order, this version could deadlock with the previous release.
 #[test]
 fn lower_of_two_lock_attributes_locks_first() {
     #[redis_lock(key = "account:<upper>", ttl = "30s")]

@@ -388,9 +388,8 @@ fn checker_extracts_a_minimal_history_that_reproduces_each_violation() {
 }
 
 /// Returns a history in which a body with `ttl = "30s"` starts at 1 s with a lease of only 900
-/// ms. Hand-offs granted such short leases in data format 2 (see `docs/protocol.md`). The
-/// arguments are the times, in milliseconds, at which the call was made, its body ended and the
-/// next holder started.
+/// ms, the length of a reservation. The arguments are the times, in milliseconds, at which the call
+/// was made, its body ended and the next holder started.
 fn history_of_a_short_lease(called: Option<u64>, end: u64, next_start: u64) -> History {
     let ns = |ms: u64| ms * 1_000_000;
     let call = called.map(|at| format!("call\t1\t{}\t{}\n", ns(at), ns(30_000)));
