@@ -277,7 +277,7 @@ fn checker_detects_excess_permit_holders_whose_requests_were_simultaneous() {
 fn history_file_preserves_modes_and_keys() {
     let dir = temp_dir();
     let path = dir.path().join("history");
-    // A line in the older format, which has no mode.
+    // The line of an exclusive section omits the mode.
     fs::write(&path, "enter\t1-0\tb\t5\t9\told\t7\t\nleave\t1-0\t6\t\n")
         .expect("failed to write the file");
     let history = History::to_file(&path);
