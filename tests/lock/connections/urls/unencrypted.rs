@@ -49,6 +49,9 @@ async fn option_that_configures_tls_is_rejected() {
         "ca_path=/ca",
         "sni=redis",
         "servername=redis",
+        // These do not state that TLS is unwanted.
+        "sslrootcert=ca.pem&sslmode=prefer",
+        "ssl_ca_certs=ca.pem&scheme=tcp",
     ])
     .await;
 }
