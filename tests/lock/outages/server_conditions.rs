@@ -312,7 +312,7 @@ async fn dead_waiters_are_skipped_despite_pattern_subscriber() {
             .call::<()>(&[
                 "RPUSH",
                 QUEUE,
-                &format!("queue:0000000{dead}:1 900 dead-{dead}"),
+                &format!("queue:0000000{dead}:1 99999999999999 dead-{dead} reserved exclusive 1"),
             ])
             .await;
     }

@@ -16,7 +16,8 @@ use super::known_proxies::Double;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Selects a database, so that each handshake has exactly one `SELECT` for the test to delay.
+/// Selects a database, so that each handshake has exactly one `SELECT` for the test to delay. Envoy
+/// permits none.
 fn with_select(url: &str) -> String {
     format!("{url}/1")
 }
@@ -39,7 +40,7 @@ async fn list_outlasts_a_handshake_that_is_longer_than_the_response_timeout() {
 async fn eviction_is_reported_if_two_handshakes_exceed_the_connect_timeout() {
     let options = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
     let server = RedisServer::start_with(&options).await;
-    let proxy = Double::Envoy.start(&server);
+    let proxy = Double::Predixy.start(&server);
     proxy.every("SELECT", Fault::DelayReply(PATIENCE * 6 / 10));
     let (recorder, _guard) = Recorder::install();
     patient().connect(&with_select(&proxy.url())).await.unwrap();
@@ -51,11 +52,13 @@ async fn eviction_is_reported_if_two_handshakes_exceed_the_connect_timeout() {
 async fn list_gives_up_on_a_handshake_at_the_connect_timeout_or_its_time_limit() {
     let check = async |connect_timeout, within| {
         let server = RedisServer::start().await;
-        let proxy = Double::EnvoyResp3.start(&server);
+        let proxy = Double::Codis.start(&server);
         let builder = LockManager::builder()
             .connect_timeout(connect_timeout)
             .response_timeout(RESPONSE_TIMEOUT);
-        let locks = builder.connect(&with_select(&proxy.url())).await.unwrap();
+        // Without an attempt at RESP3, each handshake opens one connection.
+        let url = format!("{}?protocol=2", with_select(&proxy.url()));
+        let locks = builder.connect(&url).await.unwrap();
         proxy.every("SELECT", Fault::HoldRequest);
         let accepted = proxy.accepted();
         let listed = timeout(PATIENCE * 2, locks.list("*").within(within)).await;

@@ -38,7 +38,7 @@ pub(super) async fn recognize(connection: &Pipeliner) -> RedisResult<Option<Know
         let replies = connection.query_all(vec![probe(&NO_OP, ScriptForm::Text, None)]);
         match replies.await?.pop() {
             Some(Err(error)) if error::is_envoy_arity(&error) => {
-                note(health, KnownProxy::Envoy, sent)
+                note(health, KnownProxy::Envoy, sent);
             }
             // Envoy would give this reply too, and no lock could work.
             Some(Err(error)) if error.code() == Some("NOAUTH") => return Err(error),
