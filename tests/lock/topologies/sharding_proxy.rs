@@ -6,15 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockErrorKind, LockManager, Problem, ReleaseOutcome, redis_lock};
+use lock_runtime::{
+    LockError, LockErrorKind, LockGuard, LockManager, Problem, ReleaseOutcome, redis_lock,
+};
 use tests::events::{Event, Recorder};
 use tests::managers::patient;
-use tests::proxy::Proxy;
-use tests::quorum::url_of;
+use tests::proxy::{Command, Fault, Proxy};
+use tests::quorum::{url_of, url_through};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::confirmation::{MODES, Mode};
 use super::proxies::Twemproxy;
@@ -245,6 +248,93 @@ async fn quorum_needs_a_majority_with_the_keys_together_through_twemproxy() {
             }
         }
     }
+}
+
+/// A multi-key lock on a quorum whose last member has stored the keys, but has not confirmed them.
+struct Unconfirmed {
+    members: Vec<Sharded>,
+    links: Vec<Proxy>,
+    names: [String; 2],
+    guard: LockGuard,
+}
+
+impl Unconfirmed {
+    /// The last member has two shards. The second key belongs on `shard`, and the first on shard 0.
+    async fn start(shard: usize, is_acquire_reply_lost: bool) -> Self {
+        let members = join_all([1, 1, 2].map(|shards| Sharded::start(shards, IGNORES_TAGS))).await;
+        let last = &members[2];
+        let names = [last.name_on(0, "a").await, last.name_on(shard, "b").await];
+        let links = Vec::from_iter(members.iter().map(|it| Proxy::start(it.proxy.port)));
+        let locks = patient().connect(&url_through(&links)).await.unwrap();
+        // A `NOSCRIPT` reply must not use up the fault.
+        for member in &members {
+            join_all(member.shards.iter().map(RedisServer::load_scripts)).await;
+        }
+        let key = format!("lock:{}", names[usize::from(!is_acquire_reply_lost)]);
+        let fails = move |command: &Command| command.args.get(3) == Some(&key.as_bytes().to_vec());
+        let timeout = Fault::ReplaceReply(b"-ERR Connection timed out\r\n".into());
+        links[2].next_where(fails.clone(), timeout);
+        let guard = locks.lock_all(&names, TTL).await.unwrap();
+        links[2].wait_for_where(fails).await;
+        let has_keys = async || last.shards[0].keys("*").await.len() == 2;
+        eventually("the last member has the keys", PATIENCE, has_keys).await;
+        Self {
+            members,
+            links,
+            names,
+            guard,
+        }
+    }
+
+    /// Deletes the keys on the first member, as their expiry would while its proxy is down.
+    async fn expire_on_first(&self) {
+        for name in &self.names {
+            assert!(self.members[0].shards[0].del(&format!("lock:{name}")).await);
+        }
+    }
+}
+
+/// The first and the last member would grant the second key to another caller.
+#[tokio::test]
+async fn unconfirmed_keys_do_not_extend_a_quorum_lease_through_twemproxy() {
+    for is_acquire_reply_lost in [false, true] {
+        let held = Unconfirmed::start(1, is_acquire_reply_lost).await;
+        held.expire_on_first().await;
+        let error = held.guard.extend(TTL).await.unwrap_err();
+        assert_eq!(error.kind(), LockErrorKind::Lost, "{error}");
+    }
+}
+
+#[tokio::test]
+async fn unconfirmed_keys_do_not_hide_a_loss_from_a_watcher_through_twemproxy() {
+    let held = Unconfirmed::start(1, false).await;
+    held.expire_on_first().await;
+    // This is shorter than the ttl, after which the lease ends anyway.
+    timeout(PATIENCE, held.guard.lost()).await.unwrap();
+}
+
+#[tokio::test]
+async fn unconfirmed_keys_do_not_hide_a_loss_from_the_release_through_twemproxy() {
+    let held = Unconfirmed::start(1, false).await;
+    held.expire_on_first().await;
+    assert_ne!(held.guard.release().await, ReleaseOutcome::Released);
+    let is_empty = async || held.members[2].keys().await.is_empty();
+    eventually("no key remains", PATIENCE, is_empty).await;
+}
+
+/// The first extension repairs the member, which confirms the keys.
+#[tokio::test]
+async fn member_counts_again_once_its_keys_are_confirmed_through_twemproxy() {
+    let held = Unconfirmed::start(0, false).await;
+    let second = format!("lock:{}", held.names[1]).into_bytes();
+    held.links[2].take_commands();
+    held.guard.extend(TTL).await.unwrap();
+    let confirms = |command: &Command| command.args.get(3) == Some(&second);
+    held.links[2].wait_for_where(confirms).await;
+
+    held.links[0].every_where(Command::is_about_a_lock, Fault::error("ERR Host is down"));
+    let is_extended = async || held.guard.extend(TTL).await.is_ok();
+    eventually("the other members extend the lease", PATIENCE, is_extended).await;
 }
 
 #[tokio::test]

@@ -35,8 +35,8 @@ pub(super) async fn inspect(
     let read = quorum.broadcast(
         &keys,
         // A server that failed for any key counts as not having replied.
-        |backend, keys| {
-            Box::pin(async move { backend.read_keys(keys).await?.into_iter().collect() })
+        |voter, keys| {
+            Box::pin(async move { voter.backend().read_keys(keys).await?.into_iter().collect() })
         },
         is_decided,
     );
