@@ -66,7 +66,10 @@ async fn default_prefix_is_rejected_without_a_request() {
     }
     assert!(!proxy.commands().iter().any(Command::is_about_a_lock));
     let warnings = warnings(&events);
-    let outcomes = Vec::from_iter(warnings.iter().map(|event| event.field("outcome")));
+    let outcomes: Vec<_> = warnings
+        .iter()
+        .map(|event| event.field("outcome"))
+        .collect();
     assert_eq!(outcomes, ["invalid_key"; 4]);
 }
 

@@ -176,7 +176,7 @@ async fn cancelled_call_leaves_no_key() {
 async fn cancelled_call_leaves_no_key_on_a_quorum() {
     let quorum = QuorumSet::start(3).await;
     let servers = quorum.servers().iter();
-    let proxies = Vec::from_iter(servers.map(|server| Double::Envoy.start(server)));
+    let proxies: Vec<_> = servers.map(|server| Double::Envoy.start(server)).collect();
     let locks = patient().connect(&url_through(&proxies)).await.unwrap();
     for proxy in &proxies {
         proxy.next_where(confirms("lock:c"), Fault::HoldRequest);
@@ -273,7 +273,7 @@ async fn waiter_outlasts_an_error_and_gets_a_full_lease() {
         let guard = mode(scene.locks.lock_all(KEYS, TTL)).wait(TTL).await;
         let guard = guard.unwrap();
         let commands = scene.proxy.commands().into_iter();
-        let attempts = Vec::from_iter(commands.filter(|it| it.is_script_on("lock:a")));
+        let attempts: Vec<_> = commands.filter(|it| it.is_script_on("lock:a")).collect();
         assert_eq!(attempts.len(), 2);
         let in_redis = Duration::from_millis(scene.server.pttl("lock:c").await.unsigned_abs());
         assert!(in_redis + attempts[1].at.elapsed() + Duration::from_millis(2) >= TTL);

@@ -142,7 +142,7 @@ async fn envoy_before_the_primary_of_sentinel_fails_the_connect() {
 async fn other_servers_and_proxies_select_the_database() {
     let server = RedisServer::start().await;
     let others = ALL.into_iter().filter(|double| !ENVOYS.contains(double));
-    let mut proxies = Vec::from_iter(others.map(|double| double.start(&server)));
+    let mut proxies: Vec<_> = others.map(|double| double.start(&server)).collect();
     // Envoy's `tcp_proxy` is like the first. The others disconnect on commands that they lack.
     let [plain, restricted, without_probes] = [(); 3].map(|()| Proxy::start(server.port()));
     for proxy in [&restricted, &without_probes] {

@@ -264,7 +264,10 @@ impl Unconfirmed {
         let members = join_all([1, 1, 2].map(|shards| Sharded::start(shards, IGNORES_TAGS))).await;
         let last = &members[2];
         let names = [last.name_on(0, "a").await, last.name_on(shard, "b").await];
-        let links = Vec::from_iter(members.iter().map(|it| Proxy::start(it.proxy.port)));
+        let links: Vec<_> = members
+            .iter()
+            .map(|it| Proxy::start(it.proxy.port))
+            .collect();
         let locks = patient().connect(&url_through(&links)).await.unwrap();
         // A `NOSCRIPT` reply must not use up the fault.
         for member in &members {
@@ -341,7 +344,7 @@ async fn member_counts_again_once_its_keys_are_confirmed_through_twemproxy() {
 async fn most_keys_that_a_call_may_have_are_confirmed_through_twemproxy() {
     let sharded = Sharded::start(2, HONOURS_TAGS).await;
     let locks = sharded.connect().await;
-    let names = |tag| Vec::from_iter((0..1000).map(|sku| format!("{tag}stock:{sku}")));
+    let names = |tag| -> Vec<_> { (0..1000).map(|sku| format!("{tag}stock:{sku}")).collect() };
     let guard = locks.lock_all(names("{shop}:"), TTL).await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let error = locks.lock_all(names(""), TTL).await.unwrap_err();
