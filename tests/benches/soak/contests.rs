@@ -182,37 +182,37 @@ impl Contest {
     }
 }
 
-#[redis_lock(key = "contest:{<number>}:<key>", ttl = body.ttl, wait = body.wait, lease = lock)]
+#[redis_lock(key = "contest:{<number>}:<key>", ttl = body.ttl, wait = body.wait, on_cancel = release, lease = lock)]
 async fn exclusive(number: usize, key: u64, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, permits = 2, lease = lock)]
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, permits = 2, on_cancel = release, lease = lock)]
 async fn one_of_two(number: usize, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, fenced, lease = lock)]
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, fenced, on_cancel = release, lease = lock)]
 async fn fenced(number: usize, body: Body) -> Result<(), LockError> {
     run_fenced(body, lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, shared, lease = lock)]
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, shared, on_cancel = release, lease = lock)]
 async fn shared(number: usize, body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "contest:{<number>}:<key>", for key in keys, ttl = body.ttl, wait = body.wait, lease = lock)]
+#[redis_lock(key = "contest:{<number>}:<key>", for key in keys, ttl = body.ttl, wait = body.wait, on_cancel = release, lease = lock)]
 async fn several(number: usize, keys: [u64; 2], body: Body) -> Result<(), LockError> {
     body.run(lock).await;
     Ok(())
 }
 
-#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, hold_at_least = RETENTION, lease = lock)]
+#[redis_lock(key = "contest:{<number>}:0", ttl = body.ttl, wait = body.wait, hold_at_least = RETENTION, on_cancel = release, lease = lock)]
 async fn held_at_least(number: usize, body: Body) -> Result<(), LockError> {
     run_retained(body, lock, RETENTION).await;
     Ok(())
