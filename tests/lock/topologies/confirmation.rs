@@ -232,6 +232,40 @@ async fn error_of_the_proxy_leaves_no_key() {
     }
 }
 
+/// Guarantee 13: a new connection costs a slow server as much as dozens of commands.
+#[tokio::test]
+async fn unconfirmed_grant_is_undone_on_its_own_connection() {
+    for is_cancelled in [true, false] {
+        let scene = Scene::start(patient()).await;
+        let (last, call) = (confirms("lock:c"), scene.call(MODES[0], TTL));
+        if is_cancelled {
+            scene.proxy.next_where(last, Fault::HoldReply);
+            scene.poll_until(call, last).await;
+            scene.proxy.release();
+        } else {
+            scene.proxy.next_where(last, Fault::error(PROXY_TIMEOUT));
+            assert_unavailable(call.await, StoreErrorKind::Refused);
+        }
+        scene.assert_undone().await;
+        let connection_of = async |wanted: &dyn Fn(&Command) -> bool| {
+            scene.proxy.wait_for_where(wanted).await.connection
+        };
+        assert_eq!(connection_of(&is_release).await, connection_of(&last).await);
+    }
+}
+
+/// Guarantee 3.
+#[tokio::test]
+async fn unconfirmed_grant_is_undone_after_its_connection_has_closed() {
+    for mode in MODES {
+        let scene = Scene::start(patient()).await;
+        scene.proxy.every_where(confirms("lock:c"), Fault::CutReply);
+        let error = scene.call(mode, TTL).await.unwrap_err();
+        assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
+        scene.assert_undone().await;
+    }
+}
+
 /// Guarantee 13: the proxy may have timed out because the server is overloaded.
 #[tokio::test]
 async fn cleanups_after_errors_of_the_proxy_are_throttled() {

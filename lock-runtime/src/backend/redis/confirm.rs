@@ -6,30 +6,19 @@
 //!
 //! The lease still starts with the acquire request, so the confirmation is part of it.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::try_join_all;
 
 use super::command::LockCommand;
 use super::{RedisBackend, reply};
-use crate::backend::{InDoubt, LockTarget, SentRequest, Settled, request_id};
-use crate::client::request_log::Unlogged;
+use crate::backend::{InDoubt, LockTarget};
+use crate::client::connection::Connection;
+use crate::client::request_log::{InFlight, RequestLog as _, Unlogged};
 use crate::client::timeout::Deadline;
 use crate::types::error::{Retry, StoreError, StoreErrorKind};
 use crate::util::collections::OneOrMany;
-
-/// Stands for a grant in its token's record until it is confirmed, so that it is undone after a
-/// cancellation or an error.
-struct Unconfirmed;
-
-static UNCONFIRMED: LazyLock<Arc<dyn SentRequest>> = LazyLock::new(|| Arc::new(Unconfirmed));
-
-impl SentRequest for Unconfirmed {
-    fn settle<'a>(&'a self, _: &'a LockTarget, _: Duration) -> BoxFuture<'a, Settled> {
-        Box::pin(async { Settled::Answered })
-    }
-}
 
 impl RedisBackend {
     /// Fails unless every caller will find the keys that have just been granted. After an error, they
@@ -37,15 +26,16 @@ impl RedisBackend {
     pub(super) async fn confirm(
         &self,
         target: &LockTarget,
+        connection: &Connection,
         in_doubt: &InDoubt,
     ) -> Result<(), StoreError> {
-        let id = request_id(&UNCONFIRMED);
-        // This grant includes an earlier one whose confirmation has failed.
-        in_doubt.answered(id);
-        if in_doubt.sent(Arc::clone(&UNCONFIRMED)).is_err() {
+        // The grant is in doubt until it is confirmed, so that it is undone after a cancellation or
+        // an error. That undo uses the grant's connection. An idle one would be silent while the
+        // server is slow, so it would be replaced, which adds to the load.
+        let Ok(id) = in_doubt.begin(InFlight::Owned(connection)) else {
             // The quorum has closed the acquisition, and only needs the grant to release it.
             return Ok(());
-        }
+        };
         let (others, deadline) = (&target.keys[1..], self.client.deadline());
         let checks = others.iter().map(|key| self.holds(target, key, deadline));
         let held = try_join_all(checks).await.inspect_err(|error| {
