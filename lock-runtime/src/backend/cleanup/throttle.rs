@@ -7,12 +7,15 @@
 //!
 //! A few cleanups never run out of permits. A backlog is retried at a fixed rate while the server
 //! fails, and as fast as the server replies once it has recovered.
+//!
+//! That alone can fill the server's queue until a proxy times out again, so that new calls fail and
+//! leave more cleanups. So the permit of a retry that succeeds slowly returns only after a pause.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::util::collections::LiveMap;
 use crate::util::mutex::lock;
@@ -21,6 +24,13 @@ use crate::util::mutex::lock;
 const RETRY_PERMITS: usize = 8;
 /// The interval at which the permits of failed retries return.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A retry is slow if it takes longer than this fraction of the response timeout.
+const SLOW_FRACTION: u32 = 8;
+/// The pause after a slow retry, as a multiple of its excess time. It leaves at least one of the
+/// [`RETRY_PERMITS`] in use on average.
+const PAUSE_FACTOR: u32 = 7;
+/// The longest such pause, because a stall that has delayed the reply may be over.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A separate [`Throttle`] for each server of a backend, so that one that is down cannot delay the
 /// cleanup on the others.
@@ -84,6 +94,7 @@ impl Throttle {
         let permit = Arc::clone(&self.retries).acquire_owned().await.ok()?;
         Some(RetryPermit {
             _permit: permit,
+            taken: Instant::now(),
             throttle: self,
         })
     }
@@ -92,10 +103,23 @@ impl Throttle {
 /// Allows one retry. Dropping it admits the next one.
 pub(super) struct RetryPermit {
     _permit: OwnedSemaphorePermit,
+    taken: Instant,
     throttle: Arc<Throttle>,
 }
 
 impl RetryPermit {
+    /// Returns the permit of a retry that has succeeded, after a pause if it was slow.
+    pub(super) fn return_after_success(self, response_timeout: Duration) {
+        let took = self.taken.elapsed();
+        let excess = took.saturating_sub(response_timeout / SLOW_FRACTION);
+        if !excess.is_zero() {
+            tokio::spawn(async move {
+                sleep(MAX_PAUSE.min(excess * PAUSE_FACTOR)).await;
+                drop(self);
+            });
+        }
+    }
+
     /// Returns the permit of a failed retry, one interval after the previous such permit. If the keys
     /// have moved to the server of another throttle, the failure says nothing about this one.
     pub(super) fn return_later(self, current: &Arc<Throttle>) {

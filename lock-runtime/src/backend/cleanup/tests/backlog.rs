@@ -1,4 +1,5 @@
-//! Guarantee 13: while cleanups fail, the rate of their retries does not grow with their number.
+//! Guarantee 13: while cleanups fail, the rate of their retries does not grow with their number, and
+//! a backlog does not overload a server that has recovered.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -163,4 +164,59 @@ async fn intermittent_errors_build_no_backlog() {
     let (began, failed) = (Instant::now(), (Settled::UndoFailed, Duration::ZERO));
     backlog(&*backend, 500, SECOND / 100, failed).await;
     assert_eq!(began.elapsed().as_secs(), 5);
+}
+
+/// A request that has had an error reply, and whose undo on its own connection takes this long.
+struct UndoneIn(Duration);
+
+impl SentRequest for UndoneIn {
+    fn settle<'a>(&'a self, _: &'a LockTarget, _: Duration) -> BoxFuture<'a, Settled> {
+        Box::pin(sleep(self.0).map(|()| Settled::Undone))
+    }
+}
+
+/// The latency of an undo, and the time from one round of eight undos to the next, in milliseconds.
+/// The response timeout is 1 s.
+const ROUNDS: [(u32, u32); 5] = [
+    // A prompt reply, as from a distant server, causes no pause.
+    (10, 10),
+    (125, 125),
+    // A slow server gets few undos.
+    (150, 325),
+    (250, 1_125),
+    // Guarantee 3: the reply may have been delayed by a stall that is over.
+    (3_000, 4_000),
+];
+
+/// Asserts that 24 cleanups take three rounds.
+async fn assert_rounds(cleanup: impl AsyncFn(), (latency, round): (u32, u32)) {
+    let began = Instant::now();
+    join_all((0..24).map(|_| cleanup())).await;
+    assert_eq!(began.elapsed(), SECOND * (2 * round + latency) / 1_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_undos_slow_down_while_the_server_is_slow() {
+    for (latency, round) in ROUNDS {
+        let (backend, throttles) = (Refusing::default(), Throttles::new(128));
+        let cleanup = async || {
+            let (in_doubt, request) = (InDoubt::default(), UndoneIn(SECOND * latency / 1_000));
+            in_doubt.failed();
+            clean_up_in(&in_doubt, &backend, &throttles, request).await;
+        };
+        assert_rounds(cleanup, (latency, round)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_slow_down_while_the_server_is_slow() {
+    for (latency, round) in ROUNDS {
+        let ((backend, _), throttles) = (Scripted::start(&[]), Throttles::new(128));
+        *lock(&backend.undo_latency) = SECOND * latency / 1_000;
+        let cleanup = async || {
+            let request = Settles::after(Settled::UndoFailed, Duration::ZERO);
+            clean_up(&*backend, &throttles, request).await;
+        };
+        assert_rounds(cleanup, (latency, round)).await;
+    }
 }
