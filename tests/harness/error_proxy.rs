@@ -20,10 +20,6 @@ use tokio::time::{Instant, timeout_at};
 use crate::slow_server::Traffic;
 use crate::{free_port, lock, resp};
 
-/// How long the proxy waits for a reply. This is less than the default response timeout, so a
-/// client sees an error reply instead of a timeout.
-const TIMEOUT: Duration = Duration::from_millis(400);
-
 /// A request, and the sender of its reply. Dropping the sender fails the request.
 type Forwarded = (Vec<u8>, oneshot::Sender<Vec<u8>>);
 
@@ -36,15 +32,15 @@ pub(crate) struct ErrorProxy {
 }
 
 impl ErrorProxy {
-    /// Starts a proxy for the loopback port `target`. The library recognizes it only if it
-    /// `is_envoy`.
-    pub(crate) fn start(target: u16, is_envoy: bool) -> Self {
+    /// Starts a proxy for the loopback port `target`, which waits for each reply for `timeout`. The
+    /// library recognizes it only if it `is_envoy`.
+    pub(crate) fn start(target: u16, timeout: Duration, is_envoy: bool) -> Self {
         let port = free_port();
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port));
         let listener = listener.expect("the proxy's port is free");
         let traffic = Arc::default();
         let (stop, stopped) = oneshot::channel();
-        let proxy = listen(listener, target, is_envoy, Arc::clone(&traffic));
+        let proxy = listen(listener, target, timeout, is_envoy, Arc::clone(&traffic));
         thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("the proxy's runtime starts");
@@ -71,6 +67,7 @@ impl ErrorProxy {
 async fn listen(
     listener: std::net::TcpListener,
     target: u16,
+    timeout: Duration,
     is_envoy: bool,
     traffic: Arc<Mutex<Traffic>>,
 ) -> io::Result<()> {
@@ -79,13 +76,20 @@ async fn listen(
     loop {
         let (client, _) = listener.accept().await?;
         lock(&traffic).connections += 1;
-        tokio::spawn(serve(client, target, is_envoy, Arc::clone(&traffic)));
+        tokio::spawn(serve(
+            client,
+            target,
+            timeout,
+            is_envoy,
+            Arc::clone(&traffic),
+        ));
     }
 }
 
 async fn serve(
     mut client: TcpStream,
     target: u16,
+    timeout: Duration,
     is_envoy: bool,
     traffic: Arc<Mutex<Traffic>>,
 ) -> io::Result<()> {
@@ -102,7 +106,7 @@ async fn serve(
                 traffic.commands += 1;
                 traffic.bytes += bytes.len() as u64;
                 let (sender, reply) = oneshot::channel::<Vec<u8>>();
-                expect.send((Instant::now() + TIMEOUT, reply)).ok();
+                expect.send((Instant::now() + timeout, reply)).ok();
                 if request.args[0].eq_ignore_ascii_case(b"HELLO") {
                     sender.send(b"-ERR unknown command 'HELLO'\r\n".into()).ok();
                 } else if is_envoy && matches!(&request.args[..], [name, _, _] if name == b"EVAL") {

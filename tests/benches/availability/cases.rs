@@ -11,8 +11,10 @@ pub(crate) fn is_documented(case: &str, miss: &str) -> bool {
     let is_slower = ["late recovery", "commands per call", "bytes per call"].contains(&miss);
     let stays_overloaded = ["no recovery", "orphans after cleanup"].contains(&miss);
     match case {
-        "error-proxy/slowdown-5s-two-keys" => miss == "bytes per call",
-        "error-proxy/slowdown-5s-two-keys-busier" | "error-proxy/stall-3s-readers" => is_slower,
+        "error-proxy/slowdown-5s-two-keys" | "error-proxy/slowdown-5s-two-keys-busier" => {
+            miss == "bytes per call"
+        }
+        "error-proxy/stall-3s-readers" => is_slower,
         "error-proxy/stall-3s-readers-busier" => is_slower || stays_overloaded,
         _ => false,
     }
@@ -96,7 +98,8 @@ fn standalone() -> Vec<(&'static str, Scenario)> {
 
 fn behind_an_error_proxy() -> Vec<(&'static str, Scenario)> {
     let new = |fault, seconds| Scenario {
-        has_error_proxy: true,
+        // Less than the default response timeout, so a client gets an error reply instead of a timeout.
+        proxy_timeout: Some(Duration::from_millis(400)),
         ..spread(Scenario::new(fault, seconds))
     };
     let readers = |capacity| Scenario {
@@ -116,6 +119,13 @@ fn behind_an_error_proxy() -> Vec<(&'static str, Scenario)> {
         ("error-proxy/slowdown-5s", new(Slowdown(0.25), 5)),
         ("error-proxy/slowdown-5s-two-keys", two_keys(50)),
         ("error-proxy/slowdown-5s-two-keys-busier", two_keys(75)),
+        (
+            "error-proxy/slowdown-5s-two-keys-3s-timeout",
+            Scenario {
+                proxy_timeout: Some(Duration::from_secs(3)),
+                ..two_keys(75)
+            },
+        ),
         ("error-proxy/stall-3s-readers", readers(200.0)),
         ("error-proxy/stall-3s-readers-busier", readers(110.0)),
     ]

@@ -162,7 +162,7 @@ impl Comparison {
     /// includes the fault: the calls of that time are sent too, and their cleanups follow later.
     fn compared(&self) -> Period {
         let Measurement { fault, after, .. } = self.library;
-        if !self.scenario.has_error_proxy {
+        if self.scenario.proxy_timeout.is_none() {
             return after;
         }
         let periods = [fault[0], fault[1], after];

@@ -65,8 +65,10 @@ impl Deployment {
         }
         let error_proxies = proxies
             .iter()
-            .filter(|_| scenario.has_error_proxy)
-            .map(|proxy| ErrorProxy::start(proxy.port(), scenario.has_two_keys))
+            .filter_map(|proxy| {
+                let (timeout, is_envoy) = (scenario.proxy_timeout?, scenario.has_two_keys);
+                Some(ErrorProxy::start(proxy.port(), timeout, is_envoy))
+            })
             .collect();
         Self {
             error_proxies,

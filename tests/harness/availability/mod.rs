@@ -169,7 +169,7 @@ pub async fn run(scenario: &Scenario, subject: Subject) -> Measurement {
     deployment.end_fault(scenario).await;
 
     let deadline = end.at + scenario.observation;
-    if scenario.has_error_proxy {
+    if scenario.proxy_timeout.is_some() {
         // Each failed call has left a cleanup. These wait in the client, so the server's backlog
         // does not show when they are done.
         sleep_until(deadline).await;

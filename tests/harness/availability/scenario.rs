@@ -60,8 +60,9 @@ pub enum Calls {
 pub struct Scenario {
     /// The servers.
     pub topology: Topology,
-    /// Clients connect through a proxy that replies with errors while a server is down or slow.
-    pub has_error_proxy: bool,
+    /// If set, clients connect through a proxy that replies with an error if a server is down or takes
+    /// longer than this.
+    pub proxy_timeout: Option<Duration>,
     /// The capacity of each server, in [cost units](crate::slow_server) per second.
     pub capacity: f64,
     /// The number of clients: lock managers, or instances of the hand-written lock.
@@ -95,7 +96,7 @@ impl Scenario {
     pub fn new(fault: Fault, seconds: u64) -> Self {
         Self {
             topology: Topology::Standalone,
-            has_error_proxy: false,
+            proxy_timeout: None,
             capacity: 1100.0,
             managers: 10,
             rate: 300,
