@@ -2,6 +2,7 @@
 //! The proxies are doubles with one server. `sharding_proxy` has real shards.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use lock_runtime::{
     StoreErrorKind,
 };
 use tests::managers::patient;
-use tests::proxy::{Command, Fault, Proxy};
+use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -30,6 +31,8 @@ pub(super) const MODES: [Mode; 3] = [
 ];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const PROXY_TIMEOUT: &str = "upstream failure";
+/// Eight undos may be sent immediately, and then four per second while they fail.
+const CALLS: usize = 16;
 
 /// Matches a script that has only this key.
 fn confirms(key: &'static str) -> impl Fn(&Command) -> bool + Copy {
@@ -39,6 +42,11 @@ fn confirms(key: &'static str) -> impl Fn(&Command) -> bool + Copy {
 /// Matches the release of all of [`KEYS`].
 fn is_release(command: &Command) -> bool {
     command.is_script_on("lock:a") && command.args.len() == 8
+}
+
+/// Matches the acquisition of two keys.
+fn is_acquire(command: &Command) -> bool {
+    command.args.len() == 9
 }
 
 /// The reply of a shard that does not have the key.
@@ -81,6 +89,24 @@ impl Scene {
             _ = call => panic!("the call has ended"),
             _ = self.proxy.wait_for_where(wanted) => {}
         }
+    }
+
+    /// Makes [`CALLS`] calls for two keys each, which must fail.
+    async fn fail_many_calls(&self) {
+        let calls = (0..CALLS).map(|id| {
+            let keys = [format!("a:{id}"), format!("b:{id}")];
+            self.locks.lock_all(keys, TTL).acquire()
+        });
+        assert!(join_all(calls).await.iter().all(Result::is_err));
+    }
+
+    /// Waits for the first `count` releases of two or three keys.
+    async fn undos(&self, count: usize) -> Vec<Command> {
+        let is_undo = |it: &Command| it.is_about_a_lock() && matches!(it.args.len(), 7 | 8);
+        let undos = || self.proxy.commands().into_iter().filter(is_undo);
+        let are_sent = async || undos().count() >= count;
+        eventually("the undos are sent", PATIENCE, are_sent).await;
+        undos().take(count).collect()
     }
 
     async fn assert_undone(&self) {
@@ -266,30 +292,97 @@ async fn unconfirmed_grant_is_undone_after_its_connection_has_closed() {
     }
 }
 
+/// Guarantee 3.
+#[tokio::test]
+async fn unconfirmed_grant_is_undone_if_its_connection_is_dead() {
+    let scene = Scene::start(patient()).await;
+    let last = confirms("lock:c");
+    scene.proxy.next_where(last, Fault::SwallowReply);
+    let mut call = Box::pin(scene.call(MODES[0], TTL));
+    scene.poll_until(&mut call, last).await;
+    scene.proxy.black_hole_where(last);
+    drop(call);
+    scene.assert_undone().await;
+}
+
 /// Guarantee 13: the proxy may have timed out because the server is overloaded.
 #[tokio::test]
 async fn cleanups_after_errors_of_the_proxy_are_throttled() {
-    // Eight undos may be sent immediately, and then four per second while they fail.
-    const CALLS: usize = 16;
-
     let scene = Scene::start(patient()).await;
-    let is_acquire = |command: &Command| command.args.len() == 9;
-    let fails = move |command: &Command| command.is_about_a_lock() && !is_acquire(command);
+    let fails = |command: &Command| command.is_about_a_lock() && !is_acquire(command);
     scene.proxy.every_where(fails, Fault::error(PROXY_TIMEOUT));
     let began = Instant::now();
-    let calls = (0..CALLS).map(|id| {
-        let keys = [format!("a:{id}"), format!("b:{id}")];
-        scene.locks.lock_all(keys, TTL).acquire()
-    });
-    assert!(join_all(calls).await.iter().all(Result::is_err));
-    eventually("each call could have had an undo", PATIENCE, async || {
-        let commands = scene.proxy.commands().into_iter().filter(fails);
-        commands.filter(|command| command.args[2] == b"2").count() >= CALLS
-    })
-    .await;
+    scene.fail_many_calls().await;
+    scene.undos(CALLS).await;
     assert!(began.elapsed() > Duration::from_secs(1));
     scene.proxy.clear_faults();
     scene.assert_undone().await;
+}
+
+/// Guarantee 13: neither an earlier grant on another connection nor many later errors exempt it.
+#[tokio::test]
+async fn cleanup_of_a_waiter_is_throttled() {
+    let check = async |reconnects: bool| {
+        let scene = Scene::start(patient()).await;
+        let (proxy, failure) = (&scene.proxy, Fault::error(PROXY_TIMEOUT));
+        let attempt = |command: &Command| command.is_script_on("lock:a") && command.args.len() > 8;
+        let others = |it: &Command| it.is_about_a_lock() && it.args.len() < 9;
+        let attempts = async |count: usize| {
+            proxy.take_commands();
+            let sent = async || proxy.commands().into_iter().filter(attempt).count() >= count;
+            eventually("the waiter retries", PATIENCE * 2, sent).await;
+        };
+        let is_denied = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&is_denied);
+        let denied = move |command: &Command| attempt(command) && flag.load(Ordering::SeqCst);
+        proxy.every_where(denied, Fault::error("NOPERM no access to a key"));
+        if reconnects {
+            proxy.next_where(confirms("lock:c"), Fault::CutReply);
+        }
+        let fails = move |command: &Command| others(command) && !confirms("lock:b")(command);
+        proxy.every_where(fails, failure.clone());
+        // A waiter retries such errors only after it has found its key held.
+        scene.server.set_px("lock:a", "another", 60_000).await;
+        let outage = async {
+            attempts(2).await;
+            scene.server.del("lock:a").await;
+            proxy.wait_for_where(confirms("lock:c")).await;
+            if !reconnects {
+                proxy.every_where(attempt, failure);
+            }
+            attempts(if reconnects { 2 } else { 10 }).await;
+            scene.fail_many_calls().await;
+            is_denied.store(true, Ordering::SeqCst);
+        };
+        let (result, ()) = tokio::join!(scene.call(|request| request.wait(TTL * 2), TTL), outage);
+        assert_unavailable(result, StoreErrorKind::Refused);
+        let undos = scene.undos(CALLS - 1).await;
+        assert!(!undos.iter().any(is_release), "it has overtaken the others");
+    };
+    tokio::join!(check(true), check(false));
+}
+
+/// Guarantee 13, after a proxy's timeout for an acquisition or for a confirmation.
+#[tokio::test]
+async fn cleanups_pause_while_the_server_is_slow() {
+    // More than an eighth of the response timeout, and too little for a spare connection.
+    const LATENCY: Duration = Duration::from_secs(2);
+
+    let check = async |fails: fn(&Command) -> bool| {
+        let scene = Scene::start(patient()).await;
+        for _ in 0..5 {
+            lock_and_release(&scene.locks).await;
+        }
+        scene.proxy.replies(Flow::Delay(LATENCY));
+        let timeout = format!("-{PROXY_TIMEOUT}\r\n").into_bytes();
+        scene.proxy.every_where(fails, Fault::ReplaceReply(timeout));
+        scene.fail_many_calls().await;
+        let undos = scene.undos(9).await;
+        assert!(undos[8].at - undos[0].at > LATENCY + Duration::from_millis(500));
+        scene.assert_undone().await;
+    };
+    let is_confirmation = |command: &Command| command.is_about_a_lock() && command.args.len() == 5;
+    tokio::join!(check(is_acquire), check(is_confirmation));
 }
 
 /// Guarantee 9, guarantee 12: the keys of the first attempt neither block the second nor shorten its

@@ -9,7 +9,8 @@
 //! fails, and as fast as the server replies once it has recovered.
 //!
 //! That alone can fill the server's queue until a proxy times out again, so that new calls fail and
-//! leave more cleanups. So the permit of a retry that succeeds slowly returns only after a pause.
+//! leave more cleanups. So behind a proxy that has timed out, the permit of a retry that succeeds
+//! slowly returns only after a pause.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -24,8 +25,6 @@ use crate::util::mutex::lock;
 const RETRY_PERMITS: usize = 8;
 /// The interval at which the permits of failed retries return.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// A retry is slow if it takes longer than this fraction of the response timeout.
-const SLOW_FRACTION: u32 = 8;
 /// The pause after a slow retry, as a multiple of its excess time. It leaves at least one of the
 /// [`RETRY_PERMITS`] in use on average.
 const PAUSE_FACTOR: u32 = 7;
@@ -108,10 +107,10 @@ pub(super) struct RetryPermit {
 }
 
 impl RetryPermit {
-    /// Returns the permit of a retry that has succeeded, after a pause if it was slow.
-    pub(super) fn return_after_success(self, response_timeout: Duration) {
-        let took = self.taken.elapsed();
-        let excess = took.saturating_sub(response_timeout / SLOW_FRACTION);
+    /// Returns the permit of a retry that has succeeded, after a pause if it took longer than
+    /// `slow_after`.
+    pub(super) fn return_after_success(self, slow_after: Duration) {
+        let excess = self.taken.elapsed().saturating_sub(slow_after);
         if !excess.is_zero() {
             tokio::spawn(async move {
                 sleep(MAX_PAUSE.min(excess * PAUSE_FACTOR)).await;

@@ -9,16 +9,41 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 
 use super::command::LockCommand;
 use super::{RedisBackend, reply};
-use crate::backend::{InDoubt, LockTarget};
+use crate::backend::{InDoubt, LockTarget, SentRequest, Settled, request_id};
 use crate::client::connection::Connection;
-use crate::client::request_log::{InFlight, RequestLog as _, Unlogged};
+use crate::client::request_log::Unlogged;
 use crate::client::timeout::Deadline;
 use crate::types::error::{Retry, StoreError, StoreErrorKind};
 use crate::util::collections::OneOrMany;
+
+/// Stands for a grant in its token's record until it is confirmed, so that it is undone after a
+/// cancellation or an error.
+///
+/// The undo uses the grant's connection. An idle one would be silent while the server is slow, so it
+/// would be replaced, which adds to the load.
+struct Unconfirmed(Connection);
+
+impl SentRequest for Unconfirmed {
+    fn settle<'a>(&'a self, target: &'a LockTarget, retention: Duration) -> BoxFuture<'a, Settled> {
+        self.0.kind().settle(target, retention)
+    }
+
+    fn given_up(&self, response_timeout: Duration) -> BoxFuture<'_, ()> {
+        SentRequest::given_up(&**self.0.kind(), response_timeout)
+    }
+
+    fn slow_after(&self, response_timeout: Duration) -> Option<Duration> {
+        self.0.kind().slow_after(response_timeout)
+    }
+
+    fn is_grant(&self) -> bool {
+        true
+    }
+}
 
 impl RedisBackend {
     /// Fails unless every caller will find the keys that have just been granted. After an error, they
@@ -29,19 +54,23 @@ impl RedisBackend {
         connection: &Connection,
         in_doubt: &InDoubt,
     ) -> Result<(), StoreError> {
-        // The grant is in doubt until it is confirmed, so that it is undone after a cancellation or
-        // an error. That undo uses the grant's connection. An idle one would be silent while the
-        // server is slow, so it would be replaced, which adds to the load.
-        let Ok(id) = in_doubt.begin(InFlight::Owned(connection)) else {
+        // This grant includes an earlier one whose confirmation has failed.
+        if let Some(earlier) = in_doubt.requests().iter().find(|it| it.is_grant()) {
+            in_doubt.answered(request_id(earlier));
+        }
+        let grant = Arc::new(Unconfirmed(connection.clone()));
+        let id = request_id(&grant);
+        if in_doubt.sent(grant).is_err() {
             // The quorum has closed the acquisition, and only needs the grant to release it.
             return Ok(());
-        };
+        }
         let (others, deadline) = (&target.keys[1..], self.client.deadline());
         let checks = others.iter().map(|key| self.holds(target, key, deadline));
         let held = try_join_all(checks).await.inspect_err(|error| {
             // After a proxy's timeout, an immediate undo would keep a slow server overloaded.
             if error.kind() == StoreErrorKind::Refused {
                 in_doubt.failed();
+                in_doubt.replied(id);
             }
         })?;
         let Some(missing) = held.iter().position(|held| !held) else {

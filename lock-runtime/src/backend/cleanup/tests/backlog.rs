@@ -166,30 +166,37 @@ async fn intermittent_errors_build_no_backlog() {
     assert_eq!(began.elapsed().as_secs(), 5);
 }
 
-/// A request that has had an error reply, and whose undo on its own connection takes this long.
-struct UndoneIn(Duration);
+/// A request whose undo on its own connection has this result after this time.
+struct Proxied {
+    outcome: Settled,
+    latency: Duration,
+    has_timed_out: bool,
+}
 
-impl SentRequest for UndoneIn {
+impl SentRequest for Proxied {
     fn settle<'a>(&'a self, _: &'a LockTarget, _: Duration) -> BoxFuture<'a, Settled> {
-        Box::pin(sleep(self.0).map(|()| Settled::Undone))
+        Box::pin(sleep(self.latency).map(|()| self.outcome))
+    }
+
+    fn slow_after(&self, response_timeout: Duration) -> Option<Duration> {
+        self.has_timed_out.then_some(response_timeout / 8)
     }
 }
 
-/// The latency of an undo, and the time from one round of eight undos to the next, in milliseconds.
-/// The response timeout is 1 s.
-const ROUNDS: [(u32, u32); 5] = [
-    // A prompt reply, as from a distant server, causes no pause.
-    (10, 10),
-    (125, 125),
-    // A slow server gets few undos.
-    (150, 325),
-    (250, 1_125),
+/// Whether a proxy has timed out, the latency of an undo, and the time from one round of eight undos
+/// to the next. The times are in milliseconds, and the response timeout is 1 s.
+const ROUNDS: [(bool, u32, u32); 6] = [
+    (false, 250, 250),
+    (true, 10, 10),
+    (true, 125, 125),
+    (true, 150, 325),
+    (true, 250, 1_125),
     // Guarantee 3: the reply may have been delayed by a stall that is over.
-    (3_000, 4_000),
+    (true, 3_000, 4_000),
 ];
 
 /// Asserts that 24 cleanups take three rounds.
-async fn assert_rounds(cleanup: impl AsyncFn(), (latency, round): (u32, u32)) {
+async fn assert_rounds(cleanup: impl AsyncFn(), latency: u32, round: u32) {
     let began = Instant::now();
     join_all((0..24).map(|_| cleanup())).await;
     assert_eq!(began.elapsed(), SECOND * (2 * round + latency) / 1_000);
@@ -197,26 +204,37 @@ async fn assert_rounds(cleanup: impl AsyncFn(), (latency, round): (u32, u32)) {
 
 #[tokio::test(start_paused = true)]
 async fn first_undos_slow_down_while_the_server_is_slow() {
-    for (latency, round) in ROUNDS {
+    for (has_timed_out, latency, round) in ROUNDS {
         let (backend, throttles) = (Refusing::default(), Throttles::new(128));
         let cleanup = async || {
-            let (in_doubt, request) = (InDoubt::default(), UndoneIn(SECOND * latency / 1_000));
+            let request = Proxied {
+                outcome: Settled::Undone,
+                latency: SECOND * latency / 1_000,
+                has_timed_out,
+            };
+            let in_doubt = InDoubt::default();
             in_doubt.failed();
             clean_up_in(&in_doubt, &backend, &throttles, request).await;
         };
-        assert_rounds(cleanup, (latency, round)).await;
+        assert_rounds(cleanup, latency, round).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn retries_slow_down_while_the_server_is_slow() {
-    for (latency, round) in ROUNDS {
-        let ((backend, _), throttles) = (Scripted::start(&[]), Throttles::new(128));
+    for (has_timed_out, latency, round) in ROUNDS {
+        // Half of the undos find a key.
+        let (backend, _) = Scripted::start(&[Reply::Granted, Reply::Gone].repeat(12));
         *lock(&backend.undo_latency) = SECOND * latency / 1_000;
+        let throttles = Throttles::new(128);
         let cleanup = async || {
-            let request = Settles::after(Settled::UndoFailed, Duration::ZERO);
-            clean_up(&*backend, &throttles, request).await;
+            let request = Proxied {
+                outcome: Settled::UndoFailed,
+                latency: Duration::ZERO,
+                has_timed_out,
+            };
+            clean_up_in(&InDoubt::default(), &*backend, &throttles, request).await;
         };
-        assert_rounds(cleanup, (latency, round)).await;
+        assert_rounds(cleanup, latency, round).await;
     }
 }
