@@ -22,7 +22,7 @@ use std::{env, process};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockGuard, LockManager};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
 use tokio::signal;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -74,7 +74,7 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
     loop {
         // This `max_hold` renews the lease without warning about a long hold.
         let lock = locks.lock("leader", TTL).max_hold(Duration::MAX);
-        match lock.wait(Duration::MAX).acquire().await {
+        match lock.wait(Duration::MAX).acquire(OnDrop::Release).await {
             Err(error) if error.is_unavailable() => eprintln!("cannot become the leader: {error}"),
             result => return result,
         }

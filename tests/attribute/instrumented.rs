@@ -9,7 +9,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tracing::instrument;
 
@@ -69,6 +69,7 @@ async fn busy(call: impl AsyncFn(u64) -> Outcome, field: &str) -> (LockError, St
     assert_eq!(locks.scope(call(7)).await.unwrap(), 7);
     let _held = locks
         .lock("order:7", Duration::from_secs(60))
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let error = locks.scope(call(7)).await.unwrap_err();

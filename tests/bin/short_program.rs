@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{env, io, process, thread};
 
 use lock_runtime::redis::{AsyncConnectionConfig, Client};
-use lock_runtime::{LockError, LockGuard, LockManager, LockManagerBuilder, redis_lock};
+use lock_runtime::{LockError, LockGuard, LockManager, LockManagerBuilder, OnDrop, redis_lock};
 use tokio::runtime::{Builder, Runtime};
 #[cfg(unix)]
 use tokio::signal::unix;
@@ -190,7 +190,11 @@ async fn run(url: &str, ending: &str) -> Result {
 /// Ends the process after the lease is lost, as a leader does to stop its workers.
 async fn lead(url: String, awaits_release: bool) -> Result {
     let locks = patient().connect(&url).await?;
-    let guard = locks.lock("import", Duration::from_secs(2)).renew().await?;
+    let guard = locks
+        .lock("import", Duration::from_secs(2))
+        .renew()
+        .acquire(OnDrop::Release)
+        .await?;
     println!("ready");
     guard.lost().await;
     println!("lost");
@@ -204,7 +208,10 @@ async fn lead(url: String, awaits_release: bool) -> Result {
 }
 
 async fn lock(locks: &LockManager, key: &str) -> std::result::Result<LockGuard, LockError> {
-    locks.lock(key, Duration::from_secs(600)).acquire().await
+    locks
+        .lock(key, Duration::from_secs(600))
+        .acquire(OnDrop::Release)
+        .await
 }
 
 #[redis_lock(key = "import", ttl = "10m", manager = locks, on_cancel = release)]

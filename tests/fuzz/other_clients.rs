@@ -17,7 +17,7 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use lock_runtime::{LockError, LockGuard, LockManager};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
 use redis::{Client, Commands as _, Connection, Value};
 use tokio::runtime;
 use tokio::time::{sleep, timeout};
@@ -185,7 +185,12 @@ pub fn stored(data: &[u8]) {
     let lines: Vec<_> = lines.collect();
     run(async |server| {
         let locks = server.manager().await;
-        let guard = call.request(&locks).wait(LONG).await.unwrap();
+        let guard = call
+            .request(&locks)
+            .wait(LONG)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         server.other.del::<_, ()>(LOCK).unwrap();
         for line in &lines {
             server.write(line, None);
@@ -196,7 +201,7 @@ pub fn stored(data: &[u8]) {
         guard.release().await;
 
         inspect(&locks).await.unwrap();
-        let guard = granted(call, call.request(&locks).await);
+        let guard = granted(call, call.request(&locks).acquire(OnDrop::Release).await);
         if value.is_some() {
             assert!(guard.is_none());
             assert_eq!(server.value(), value);
@@ -222,7 +227,12 @@ pub fn messages(data: &[u8]) {
             Mode::SeveralKeys => Mode::Exclusive,
             mode => mode,
         };
-        let waiter = tokio::spawn(Call { mode, ..call }.request(&locks).wait(LONG).acquire());
+        let waiter = tokio::spawn(
+            Call { mode, ..call }
+                .request(&locks)
+                .wait(LONG)
+                .acquire(OnDrop::Release),
+        );
         let entry = loop {
             let first: Option<String> = server.other.lindex(QUEUE, 0).unwrap();
             match first {
@@ -245,7 +255,10 @@ pub fn messages(data: &[u8]) {
             waits: true,
             ..call
         };
-        drop(granted(call, call.request(&rival).await));
+        drop(granted(
+            call,
+            call.request(&rival).acquire(OnDrop::Release).await,
+        ));
         waiter.abort();
         if let Ok(result) = waiter.await {
             drop(granted(call, result));

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::future::ready;
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use redis::aio::ConnectionLike;
 use redis::{Cmd, Pipeline, RedisFuture, Value};
 use tokio::runtime;
@@ -57,7 +57,7 @@ pub fn replies(data: &[u8]) {
     });
     let calls = async {
         let locks = LockManager::builder().build_on(Scripted(Arc::new(Mutex::new(replies))));
-        match call.request(&locks).await {
+        match call.request(&locks).acquire(OnDrop::Release).await {
             Ok(guard) => {
                 assert!(has_grant);
                 guard.extend(LONG).await.inspect_err(read_error).ok();

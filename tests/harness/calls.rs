@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tokio::runtime::Builder;
 
 use crate::PATIENCE;
@@ -88,7 +88,7 @@ fn assert_rejected(key: &str, call: Call<'_>) {
     block_on(async {
         let other = locks
             .lock(key, Duration::from_secs(60))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("the lock is free");
         locks.scope(call).await;

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tokio::runtime::Builder;
 
 use crate::PATIENCE;
@@ -64,7 +64,10 @@ async fn use_every_script(locks: &LockManager, server: &RedisServer) {
         locks.lock_all(["scripts-a", "scripts-b"], TTL),
         locks.lock("scripts-a", TTL).shared(),
     ] {
-        let guard = request.acquire().await.expect("the lock is free");
+        let guard = request
+            .acquire(OnDrop::Release)
+            .await
+            .expect("the lock is free");
         guard.extend(TTL).await.expect("the lock is held");
         server.del(guard.key()).await;
         guard.lost().await;
@@ -72,10 +75,15 @@ async fn use_every_script(locks: &LockManager, server: &RedisServer) {
     }
     let holder = locks
         .lock("scripts-a", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("the lock is free");
-    let waiter = tokio::spawn(locks.lock("scripts-a", TTL).wait(PATIENCE).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("scripts-a", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    );
     tokio::task::yield_now().await;
     holder.release().await;
     waiter

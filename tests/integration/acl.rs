@@ -4,7 +4,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, StoreErrorKind, redis, redis_lock};
+use lock_runtime::{
+    LockError, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis, redis_lock,
+};
 use tests::managers::{patient, patient_connection};
 use tests::monitor::{Executed, Monitor};
 use tests::server::RedisServer;
@@ -176,7 +178,7 @@ async fn exercise_exclusive_locks(
 
     // Extend a lease manually, release it by dropping the guard, and let another lease renew
     // automatically.
-    let guard = take("extended").acquire().await.unwrap();
+    let guard = take("extended").acquire(OnDrop::Release).await.unwrap();
     guard.extend(TTL * 2).await.unwrap();
     drop(guard);
     eventually("the dropped guard's key is gone", PATIENCE, async || {
@@ -186,7 +188,7 @@ async fn exercise_exclusive_locks(
     let guard = locks
         .lock("renewed", Duration::from_secs(3))
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let renews = |command: &Executed| {
@@ -201,17 +203,22 @@ async fn exercise_exclusive_locks(
     let several = || locks.lock_all(["stock:a", "stock:b"], TTL).wait(PATIENCE);
     let guard = several()
         .hold_at_least(Duration::from_millis(20))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     guard.extend(TTL * 2).await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    several().acquire().await.unwrap().release().await;
+    several()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .release()
+        .await;
 
     // Lose a lease. The holder notices the loss through `CLIENT TRACKING` if the ACL user may use
     // it, and otherwise at the local deadline.
     if has_tracking {
-        let guard = take("lost").acquire().await.unwrap();
+        let guard = take("lost").acquire(OnDrop::Release).await.unwrap();
         let checks_key = |command: &Executed| {
             command.is("GET") && command.args.contains(&"lock:lost".to_owned())
         };
@@ -227,7 +234,7 @@ async fn exercise_exclusive_locks(
     } else {
         let guard = locks
             .lock("lost", Duration::from_secs(3))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         guard.lost().await;
@@ -240,7 +247,7 @@ async fn exercise_exclusive_locks(
     server.script_flush().await;
     pay(&locks, 3, Duration::ZERO).await.unwrap();
     server.script_flush().await;
-    let guard = take("extended").acquire().await.unwrap();
+    let guard = take("extended").acquire(OnDrop::Release).await.unwrap();
     guard.extend(TTL * 2).await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 
@@ -261,17 +268,27 @@ async fn exercise_extra_locks(acl: &AclUser, server: &RedisServer) -> Vec<Execut
 
     // Acquire a read lock and a permit, check that conflicting calls are rejected, and then
     // exercise `extend`, `lost`, `release` and `hold_at_least`.
-    let reader = take("doc").shared().acquire().await.unwrap();
-    let one_of_two = take("doc").permits(2).acquire().await.unwrap();
+    let reader = take("doc").shared().acquire(OnDrop::Release).await.unwrap();
+    let one_of_two = take("doc")
+        .permits(2)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(
         take("doc")
             .permits(2)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
     );
-    assert!(take("doc").acquire().await.unwrap_err().is_busy());
+    assert!(
+        take("doc")
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     one_of_two.extend(TTL * 2).await.unwrap();
     let watched = clock::timeout(Duration::from_millis(20), one_of_two.lost()).await;
     assert!(watched.is_none(), "the lease should not be lost");
@@ -280,17 +297,28 @@ async fn exercise_extra_locks(acl: &AclUser, server: &RedisServer) -> Vec<Execut
     let held = take("doc")
         .shared()
         .hold_at_least(Duration::from_millis(50))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(held.release().await, ReleaseOutcome::Released);
-    let writer = take("doc").wait(PATIENCE).acquire().await.unwrap();
-    assert!(take("doc").shared().acquire().await.unwrap_err().is_busy());
+    let writer = take("doc")
+        .wait(PATIENCE)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    assert!(
+        take("doc")
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     assert_eq!(writer.release().await, ReleaseOutcome::Released);
 
     // Acquire fenced locks, with and without a hash tag in the key.
     for key in ["order:1", "{order:1}:x"] {
-        let fenced = take(key).fenced().acquire().await.unwrap();
+        let fenced = take(key).fenced().acquire(OnDrop::Release).await.unwrap();
         assert!(fenced.fence().is_some());
         assert_eq!(fenced.release().await, ReleaseOutcome::Released);
     }
@@ -386,7 +414,7 @@ async fn shared_semaphore_and_fenced_locks_need_extra_permissions() {
     let locks = acl.manager(&server, "lock:").await;
     let take = || locks.lock("doc", TTL);
     for request in [take().shared(), take().permits(2), take().fenced()] {
-        let error = request.acquire().await.unwrap_err();
+        let error = request.acquire(OnDrop::Release).await.unwrap_err();
         let Some(cause) = error.store_error() else {
             panic!("{error}")
         };
@@ -459,15 +487,25 @@ async fn wait_queue_permissions_are_sufficient_and_minimal() {
         acl.manager(&server, "lock:").await,
     ];
     let [one, other] = processes.each_ref();
-    let spawn_waiter =
-        |locks: &LockManager| tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let spawn_waiter = |locks: &LockManager| {
+        tokio::spawn(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        )
+    };
     let queued = async |processes: i64| {
         let has_length =
             async || server.call::<i64>(&["LLEN", "queue:{lock:order:1}"]).await == processes;
         eventually("the queue has the expected length", PATIENCE, has_length).await;
     };
 
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     // Two waiters of one manager share one position in the Redis queue. When `cancelled` is
     // aborted, `next` inherits that position.
     let cancelled = spawn_waiter(other);
@@ -484,14 +522,22 @@ async fn wait_queue_permissions_are_sufficient_and_minimal() {
         );
     }
     // Hand the lock from one waiter to the next, 20 times, within one manager.
-    let mut held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let mut held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for waiter in [(); 20].map(|()| spawn_waiter(one)) {
         assert_eq!(held.release().await, ReleaseOutcome::Released);
         held = waiter.await.unwrap().unwrap();
     }
     assert_eq!(held.release().await, ReleaseOutcome::Released);
     // Cancel the only waiter, so that its manager removes it from the Redis queue.
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let cancelled = spawn_waiter(other);
     queued(1).await;
     cancelled.abort();
@@ -599,7 +645,11 @@ async fn documented_user_is_denied_keys_and_commands_that_locks_do_not_need() {
     // If the ACL user may not access the manager's key prefix, the call fails with
     // `StoreErrorKind::Refused`, not with `Busy`.
     let locks = acl.manager(&server, "other:").await;
-    let error = locks.lock("1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let Some(cause) = error.store_error() else {
         panic!("{error}")
     };

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::bystanders::{Harm, MARGIN, check};
 use tests::call_log::{Call, CallHistory, CallLog, Outcome};
 use tests::history::Mode;
@@ -243,9 +243,19 @@ async fn call_log_file_records_granted_rejected_and_abandoned_calls() {
     let begin = || log.begin(&["a".to_owned(), "b".to_owned()], Mode::Permits(2), ms(5));
 
     let granted = begin();
-    let _guard = locks.lock("a", ms(60_000)).acquire().await.unwrap();
+    let _guard = locks
+        .lock("a", ms(60_000))
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     granted.granted();
-    begin().failed(&locks.lock("a", ms(60_000)).acquire().await.unwrap_err());
+    begin().failed(
+        &locks
+            .lock("a", ms(60_000))
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err(),
+    );
     drop(begin());
     log.disturbed(ms(1));
 

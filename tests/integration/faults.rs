@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use lock_runtime::{
-    Faults, KeyFault, LockError, LockErrorKind, LockManager, OptionFault, StoreErrorKind,
+    Faults, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreErrorKind,
     redis_lock,
 };
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ async fn removing_the_key_cancels_a_body_with_on_lost_cancel() {
 #[tokio::test(start_paused = true)]
 async fn removing_one_key_does_not_affect_other_leases() {
     let (locks, faults) = memory();
-    let hold = |key| locks.lock(key, 3 * SECOND).renew().acquire();
+    let hold = |key| locks.lock(key, 3 * SECOND).renew().acquire(OnDrop::Release);
     let removed = hold("order:7").await.unwrap();
     let other = hold("order:8").await.unwrap();
     assert!(faults.take_away("order:7"));
@@ -72,7 +72,7 @@ async fn holder_notices_a_removed_key_only_when_it_checks_the_lease() {
         let acquire_and_lose = async || {
             let request = locks.lock("order:7", 30 * SECOND);
             let held = if renews { request.renew() } else { request }
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             tokio::time::sleep(SECOND).await;
@@ -139,7 +139,11 @@ async fn outage_and_slow_backend_return_unavailable() {
         (LockErrorKind::Unavailable, Some(StoreErrorKind::Connection))
     );
     tokio::time::sleep(SECOND).await;
-    let held = locks.lock("order:7", 30 * SECOND).acquire().await.unwrap();
+    let held = locks
+        .lock("order:7", 30 * SECOND)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     faults.go_down();
     tokio::time::sleep(SECOND).await;
     let extended = held.extend(30 * SECOND).await.unwrap_err();
@@ -277,7 +281,7 @@ async fn remaining_keys_of_a_lost_lease_expire() {
     let _guard = locks
         .lock_all(["a", "b"], 10 * SECOND)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert!(faults.take_away("a"));

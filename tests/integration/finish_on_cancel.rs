@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::{PATIENCE, eventually};
 use tokio::net::TcpListener;
@@ -59,7 +59,7 @@ impl Shop {
         let is_new = match self.api {
             Api::Attribute => self.pay(order_id).await?,
             Api::Guard => {
-                let guard = lock.await?;
+                let guard = lock.acquire(OnDrop::Release).await?;
                 let is_new = self.charge_once(order_id).await?;
                 guard.release().await;
                 is_new

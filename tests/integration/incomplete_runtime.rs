@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, StoreErrorKind};
+use lock_runtime::{LockError, LockManager, OnDrop, StoreErrorKind};
 use tests::PATIENCE;
 use tests::managers::patient;
 use tests::server::RedisServer;
@@ -50,12 +50,17 @@ fn error_names_the_missing_runtime_driver() {
         );
         assert_no_runtime(
             runtime
-                .block_on(locks.lock("order:1", TTL).acquire())
+                .block_on(locks.lock("order:1", TTL).acquire(OnDrop::Release))
                 .unwrap_err(),
         );
         assert_no_runtime(
             runtime
-                .block_on(locks.lock("order:1", TTL).wait(TTL).acquire())
+                .block_on(
+                    locks
+                        .lock("order:1", TTL)
+                        .wait(TTL)
+                        .acquire(OnDrop::Release),
+                )
                 .unwrap_err(),
         );
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::managers::patient;
 use tests::monitor::{Executed, Monitor};
 use tests::process::Process;
@@ -487,7 +487,7 @@ async fn two_queueing_processes_do_not_starve_a_polling_redis_py_client() {
                     let guard = locks
                         .lock("order:1", LONG)
                         .wait(LONG)
-                        .acquire()
+                        .acquire(OnDrop::Release)
                         .await
                         .unwrap();
                     tokio::time::sleep(Duration::from_millis(1)).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockErrorKind, LockManager};
+use lock_runtime::{LockErrorKind, LockManager, OnDrop};
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
 use tests::server::RedisServer;
@@ -23,7 +23,11 @@ async fn first_call_succeeds_once_the_server_is_up() {
             .await;
     server.kill().await;
     let locks = patient().connect_lazy(&server.url()).unwrap();
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(error.is_unavailable(), "{error}");
     events
         .wait_for(|event| event.field("outcome") == "not_reached")
@@ -31,7 +35,7 @@ async fn first_call_succeeds_once_the_server_is_up() {
     server.restart().await;
     let guard = locks
         .lock("order:1", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("the first call after the restart should succeed");
     assert!(server.exists("lock:order:1").await);
@@ -68,7 +72,7 @@ async fn connect_lazy_succeeds_while_all_quorum_servers_are_down() {
     assert!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_unavailable()
@@ -78,7 +82,11 @@ async fn connect_lazy_succeeds_while_all_quorum_servers_are_down() {
     }
     let mut guard = None;
     eventually("a majority grants the lock", PATIENCE, async || {
-        guard = locks.lock("order:1", TTL).acquire().await.ok();
+        guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .ok();
         guard.is_some()
     })
     .await;

@@ -5,8 +5,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreError, StoreErrorKind, redis_lock,
-    set_global_manager,
+    LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreError, StoreErrorKind,
+    redis_lock, set_global_manager,
 };
 use tests::events;
 use tests::managers::{both, patient, patient_behind_a_proxy};
@@ -137,7 +137,13 @@ async fn lock_manager_current_returns_the_enclosing_scopes_manager() {
     let locks = LockManager::builder().prefix("scoped:").build_in_memory();
     let key = locks.scope(async {
         let current = LockManager::current().expect("a scope should have a current manager");
-        current.lock("order:1", TTL).await.unwrap().key().to_owned()
+        current
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap()
+            .key()
+            .to_owned()
     });
     assert_eq!(key.await, "scoped:order:1");
     assert!(
@@ -177,7 +183,11 @@ fn connections_close_with_their_runtimes() {
     let locks = main.block_on(patient().connect(&server.url())).unwrap();
     for _ in 0..100 {
         runtime().block_on(async {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         });
     }
@@ -213,14 +223,19 @@ fn operations_outside_a_runtime_fail_and_leave_no_key() {
         assert_no_runtime(patient().connect(&url));
         runtime.block_on(patient().connect(&url)).unwrap()
     });
-    let first_call = poll_once(pin!(own.lock("order:1", TTL).acquire()));
+    let first_call = poll_once(pin!(own.lock("order:1", TTL).acquire(OnDrop::Release)));
     assert!(matches!(first_call, Poll::Ready(Err(error)) if error.is_unavailable()));
     for locks in [own, supplied, quorum] {
         let guard = runtime
-            .block_on(locks.lock("order:1", TTL).acquire())
+            .block_on(locks.lock("order:1", TTL).acquire(OnDrop::Release))
             .unwrap();
-        assert_no_runtime(locks.lock("order:1", TTL).wait(TTL).acquire());
-        assert_no_runtime(locks.lock("order:2", TTL).acquire());
+        assert_no_runtime(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        );
+        assert_no_runtime(locks.lock("order:2", TTL).acquire(OnDrop::Release));
         assert_no_runtime(locks.inspect("order:1"));
         assert_no_runtime(guard.extend(TTL * 2));
         assert!(poll_once(pin!(guard.lost())).is_pending());
@@ -241,11 +256,15 @@ async fn manager_on_a_user_supplied_connection_opens_no_other_connection() {
     let server = RedisServer::start().await;
     let locks = patient().build_on(server.connection().await);
     assert_eq!(server.connections().await, 1);
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
@@ -260,8 +279,16 @@ async fn manager_on_a_user_supplied_connection_opens_no_other_connection() {
 #[tokio::test]
 async fn shutdown_completes_releases_and_rejects_new_calls() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    let held = locks.lock("held", TTL).acquire().await.unwrap();
-    let dropped = locks.lock("dropped", TTL).acquire().await.unwrap();
+    let held = locks
+        .lock("held", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let dropped = locks
+        .lock("dropped", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     proxy.requests(Flow::Hold);
     drop(dropped);
     assert!(server.exists("lock:dropped").await);
@@ -277,7 +304,11 @@ async fn shutdown_completes_releases_and_rejects_new_calls() {
     );
     assert!(!server.exists("lock:dropped").await);
 
-    let error = locks.lock("new", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("new", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let Some(cause) = error.store_error() else {
         panic!("{error}")
     };
@@ -294,7 +325,11 @@ async fn shutdown_completes_releases_and_rejects_new_calls() {
 async fn shutdown_reports_unfinished_releases() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     server.pause();
     drop(guard);
     let unfinished = locks.shutdown(Duration::from_millis(50)).await.unwrap_err();
@@ -321,11 +356,19 @@ async fn password_never_appears_in_output() {
         format!("{locks:?}"),
         format!("{:?}", locks.lock("order:1", TTL)),
     ];
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     outputs.push(format!("{guard:?}"));
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     server.kill().await;
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     outputs.extend([error.to_string(), format!("{error:?}")]);
     let dead = server.url_with("svc", "hunter2");
     for url in [
@@ -455,6 +498,8 @@ async fn url_with_encoded_or_no_password_is_accepted() {
 /// While tokio's clock is paused, every timeout elapses immediately. The timeout error must mention
 /// the paused clock, and not blame the server (guarantee 4).
 mod on_a_paused_clock {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[track_caller]
@@ -494,11 +539,21 @@ mod on_a_paused_clock {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = patient().connect(&proxy.url()).await.unwrap();
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         proxy.replies(Flow::Hold);
         tokio::time::pause();
         assert_mentions_paused_clock(&guard.extend(TTL * 2).await.unwrap_err());
-        assert_mentions_paused_clock(&locks.lock("order:2", TTL).acquire().await.unwrap_err());
+        assert_mentions_paused_clock(
+            &locks
+                .lock("order:2", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err(),
+        );
     }
 }
 
@@ -529,7 +584,11 @@ fn host_name_resolves_when_blocking_pool_is_full() {
     let locks = full.block_on(patient().connect(&url)).unwrap();
     let lock_and_release = || {
         full.block_on(async {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         });
     };
@@ -566,6 +625,7 @@ async fn unresolvable_host_is_a_connection_error() {
 /// Shutdown completes background releases and fails waiters (guarantee 3).
 mod shutdown_with_pending_work {
     use super::*;
+    use lock_runtime::OnDrop;
     use tokio::runtime::{Builder, Runtime};
 
     #[redis_lock(key = "job:<n>", ttl = "60s", release = background, manager = locks)]
@@ -614,8 +674,19 @@ mod shutdown_with_pending_work {
     async fn shutdown_fails_waiters_in_the_local_queue() {
         let (server, managers) = both().await;
         for locks in &managers {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
-            let wait = |_| Box::pin(locks.lock("order:1", TTL).wait(TTL).acquire());
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
+            let wait = |_| {
+                Box::pin(
+                    locks
+                        .lock("order:1", TTL)
+                        .wait(TTL)
+                        .acquire(OnDrop::Release),
+                )
+            };
             let mut waiters: Vec<_> = (0..3).map(wait).collect();
             for waiter in &mut waiters {
                 assert!(poll_once(waiter.as_mut()).is_pending());
@@ -649,7 +720,12 @@ mod shutdown_with_pending_work {
         let locks = patient().connect(&server.url()).await.unwrap();
         server.set_px("lock:order:1", "someone else", 60_000).await;
         let monitor = Monitor::attach(&server);
-        let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+        let waiter = tokio::spawn(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        );
         monitor
             .wait_for(|command| command.is_script_on("lock:order:1"))
             .await;
@@ -665,6 +741,8 @@ mod shutdown_with_pending_work {
 
 /// Shutdown works without a runtime (guarantee 8).
 mod shutdown_outside_a_runtime {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[test]
@@ -680,7 +758,7 @@ mod shutdown_outside_a_runtime {
                 poll_once(pin!(locks.shutdown(Duration::from_secs(1)))),
                 Poll::Ready(Ok(()))
             );
-            let refused = runtime.block_on(locks.lock("order:1", TTL).acquire());
+            let refused = runtime.block_on(locks.lock("order:1", TTL).acquire(OnDrop::Release));
             assert!(refused.is_err_and(|error| error.is_unavailable()));
         }
     }
@@ -702,7 +780,12 @@ async fn thread_of_a_dropped_manager_exits_after_its_last_lease() {
     for (is_server_down, ttl) in [(false, TTL), (true, PATIENCE / 2)] {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks.lock("order:1", ttl).renew().await.unwrap();
+        let guard = locks
+            .lock("order:1", ttl)
+            .renew()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         drop(locks);
         eventually("the thread runs", PATIENCE, async || has_thread()).await;
         if is_server_down {

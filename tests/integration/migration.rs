@@ -13,6 +13,8 @@ const TTL: std::time::Duration = std::time::Duration::from_secs(60);
     reason = "the example's `copy_to_warehouse` is a placeholder"
 )]
 mod from_set_nx {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     include!("migration/set_nx.rs");
@@ -23,7 +25,11 @@ mod from_set_nx {
         let new = patient().connect(&server.url()).await.unwrap();
         let mut old = patient_connection(&redis::Client::open(server.url()).unwrap()).await;
 
-        let held = new.lock("order:7", TTL).acquire().await.unwrap();
+        let held = new
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let error = sync_order(&mut old, 7, "old").await.unwrap_err();
         assert_eq!(error.to_string(), "busy");
         assert_eq!(held.release().await, ReleaseOutcome::Released);
@@ -192,6 +198,8 @@ mod from_redisson {
 }
 
 mod from_rslock {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     use std::time::Duration;
@@ -225,7 +233,11 @@ mod from_rslock {
         assert!(error.downcast::<LockError>().unwrap().is_busy());
         old.unlock(&held_by_old).await;
 
-        let held_by_new = new.lock("order:7", TTL).acquire().await.unwrap();
+        let held_by_new = new
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(before(&old, 7).await.is_err());
         assert_eq!(held_by_new.release().await, ReleaseOutcome::Released);
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use saphyr::{LoadableYamlNode, Yaml};
 use serde_json::Value;
@@ -82,7 +82,7 @@ static EMITTED: LazyLock<BTreeMap<String, Kind>> = LazyLock::new(|| {
             .build()
             .unwrap();
         let taken = LockManager::in_memory().lock("a", Duration::from_secs(30));
-        drop(runtime.block_on(taken.acquire()).unwrap());
+        drop(runtime.block_on(taken.acquire(OnDrop::Release)).unwrap());
     });
     let emitted = described.0.lock().unwrap().clone();
     assert!(!emitted.is_empty());

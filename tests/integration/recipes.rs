@@ -26,6 +26,8 @@ async fn wait_until_queued(server: &RedisServer, key: &str) {
 }
 
 mod wait_forever {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     include!("recipes/wait_forever.rs");
@@ -54,7 +56,11 @@ mod wait_forever {
         let locks = LockManager::in_memory();
         let database = Database(0.into());
         let hour = Duration::from_secs(3600);
-        let guard = locks.lock("migrations", hour * 2).await.unwrap();
+        let guard = locks
+            .lock("migrations", hour * 2)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let hold = async {
             tokio::time::sleep(hour).await;
             assert_eq!(*database.0.lock().await, 0);
@@ -69,7 +75,11 @@ mod wait_forever {
     #[tokio::test]
     async fn migration_runs_after_another_process_releases() {
         let ((server, locks, other), database) = (two_processes().await, Database(0.into()));
-        let guard = other.lock("migrations", TTL).await.unwrap();
+        let guard = other
+            .lock("migrations", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let hold = async {
             wait_until_queued(&server, "migrations").await;
             guard.release().await;
@@ -205,7 +215,7 @@ mod cluster_slots {
 
     use super::{PATIENCE, TTL, patient};
 
-    use lock_runtime::{LockError, LockManager, LockManagerBuilder, redis_lock};
+    use lock_runtime::{LockError, LockManager, LockManagerBuilder, OnDrop, redis_lock};
 
     fn builder() -> LockManagerBuilder {
         LockManager::builder().prefix("lock:{bank}:")
@@ -239,6 +249,7 @@ mod cluster_slots {
         tagged.scope(reconcile(1, 2)).await.unwrap();
         let _guard = tagged
             .lock_all(["account:1", "account:2"], TTL)
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert!(cluster.get("lock:{bank}:account:2").await.is_some());
@@ -311,6 +322,8 @@ mod cloud_tokens {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
+    use lock_runtime::OnDrop;
+
     use super::{PATIENCE, RedisServer, TTL, eventually};
 
     include!("recipes/cloud_tokens.rs");
@@ -365,7 +378,11 @@ mod cloud_tokens {
             .connect_timeout(PATIENCE)
             .response_timeout(PATIENCE);
         let locks = patient.connect(&server.url()).await.unwrap();
-        let guard = locks.lock("order:7", TTL).await.unwrap();
+        let guard = locks
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(
             server
                 .clients()
@@ -388,7 +405,7 @@ mod cloud_tokens {
 }
 
 mod pool_acl {
-    use lock_runtime::ReleaseOutcome;
+    use lock_runtime::{OnDrop, ReleaseOutcome};
     use tests::monitor::Monitor;
 
     use super::*;
@@ -419,11 +436,19 @@ mod pool_acl {
         let url = server.url_with("locks", "password");
         let client = redis::Client::open(&*url).unwrap();
         let supplied = patient().build_on(tests::managers::patient_connection(&client).await);
-        let error = supplied.lock("order:7", TTL).await.unwrap_err();
+        let error = supplied
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("NOPERM"), "{error}");
 
         let by_url = patient().connect(&url).await.unwrap();
-        let guard = by_url.lock("order:7", TTL).await.unwrap();
+        let guard = by_url
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         guard.extend(TTL * 2).await.unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
@@ -458,7 +483,13 @@ mod pool_acl {
             patient().build_on_pooled(deadpool, async |pool| pool.get().await),
         ] {
             assert_eq!(
-                locks.lock("order:7", TTL).await.unwrap().release().await,
+                locks
+                    .lock("order:7", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap()
+                    .release()
+                    .await,
                 ReleaseOutcome::Released
             );
         }

@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, StoreErrorKind, redis_lock, set_global_manager};
+use lock_runtime::{
+    LockError, LockManager, OnDrop, StoreErrorKind, redis_lock, set_global_manager,
+};
 use tests::managers::{both, patient, patient_connection};
 use tests::poll::poll_once;
 use tests::process::Process;
@@ -23,7 +25,14 @@ pub(crate) async fn assert_left_to_expire(server: &RedisServer, name: &str, toke
     assert_eq!(server.get(&key).await.as_deref(), Some(token));
     assert!(server.pttl(&key).await > 0);
     let next_process = patient().connect(&server.url()).await.unwrap();
-    assert!(next_process.lock(name, TTL).await.unwrap_err().is_busy());
+    assert!(
+        next_process
+            .lock(name, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
 }
 
 /// Sends SIGTERM to a real process. Every request that has a lock finishes, even if it needs a second
@@ -33,6 +42,7 @@ mod sigterm {
     use std::future::Future;
     use std::net::SocketAddr;
 
+    use lock_runtime::OnDrop;
     use lock_runtime::redis::AsyncCommands;
     use tokio::task::{LocalSet, spawn_local};
 
@@ -217,7 +227,13 @@ mod sigterm {
             tokio::spawn(async move {
                 signal.await;
                 println!("{TERMINATED}");
-                while probe.lock("probe", TTL).try_acquire().await.is_ok() {
+                while probe
+                    .lock("probe", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .err()
+                    .is_none_or(|error| error.is_busy())
+                {
                     tests::clock::sleep(Duration::from_millis(20)).await;
                 }
                 println!("{SHUTTING_DOWN}");
@@ -421,6 +437,8 @@ mod sigterm {
 
 /// `LockManager::shutdown` leaves no keys and returns within its timeout (guarantees 3 and 5).
 mod manager_shutdown {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "job:<n>", ttl = "60s", manager = locks, on_cancel = release)]
@@ -479,10 +497,19 @@ mod manager_shutdown {
     async fn shutdown_fails_all_waiters_immediately() {
         let (server, managers) = both().await;
         for locks in &managers {
-            let held = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let held = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let mut waiters = Vec::new();
             for _ in 0..3 {
-                waiters.push(tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire()));
+                waiters.push(tokio::spawn(
+                    locks
+                        .lock("order:1", TTL)
+                        .wait(TTL)
+                        .acquire(OnDrop::Release),
+                ));
             }
             eventually("three calls are waiting", PATIENCE, async || {
                 locks.snapshot().waiting.len() == 3
@@ -497,7 +524,11 @@ mod manager_shutdown {
                 let error = waiter.await.unwrap().unwrap_err();
                 assert!(is_shutdown_error(&error), "{error}");
             }
-            let error = locks.lock("order:2", TTL).acquire().await.unwrap_err();
+            let error = locks
+                .lock("order:2", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err();
             assert!(is_shutdown_error(&error), "{error}");
             assert!(began.elapsed() < TTL / 2);
             assert!(

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockGuard, LockManager};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Command, Proxy};
 use tests::server::RedisServer;
@@ -42,15 +42,18 @@ pub(crate) async fn backends() -> [Backend; 2] {
 }
 
 pub(crate) async fn lock_exclusive(locks: &LockManager, key: &str) -> Result<LockGuard, LockError> {
-    locks.lock(key, TTL).acquire().await
+    locks.lock(key, TTL).acquire(OnDrop::Release).await
 }
 
 pub(crate) async fn lock_all(locks: &LockManager, keys: &[&str]) -> Result<LockGuard, LockError> {
-    locks.lock_all(keys.iter().copied(), TTL).acquire().await
+    locks
+        .lock_all(keys.iter().copied(), TTL)
+        .acquire(OnDrop::Release)
+        .await
 }
 
 pub(crate) async fn lock_shared(locks: &LockManager, key: &str) -> Result<LockGuard, LockError> {
-    locks.lock(key, TTL).shared().acquire().await
+    locks.lock(key, TTL).shared().acquire(OnDrop::Release).await
 }
 
 pub(crate) async fn lock_permit(
@@ -58,7 +61,11 @@ pub(crate) async fn lock_permit(
     key: &str,
     permits: u32,
 ) -> Result<LockGuard, LockError> {
-    locks.lock(key, TTL).permits(permits).acquire().await
+    locks
+        .lock(key, TTL)
+        .permits(permits)
+        .acquire(OnDrop::Release)
+        .await
 }
 
 pub(crate) fn expect_busy(attempt: Result<LockGuard, LockError>) -> LockError {

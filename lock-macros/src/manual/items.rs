@@ -37,7 +37,7 @@ const ITEMS: &[(&str, &str)] = &[
     ),
     (
         "LockRequest",
-        "on_lost() release_on_cancel run() run_with_lease try_acquire",
+        "on_lost() release_on_cancel run() run_with_lease",
     ),
     ("Locks", "are_all"),
     ("Problem", "done_is_ok name_key"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::{LockError, LockErrorKind, LockManager, redis_lock};
+use crate::{LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
 
 /// A longer lease has more suspension points, and each one is a separate run.
 const TTL: Duration = Duration::from_millis(500);
@@ -75,7 +75,11 @@ async fn leaves_no_lock<T>(call: impl AsyncFn(&LockManager) -> T) -> T {
         locks.faults().unwrap().slow_down(STEP / 10);
         let output = locks.scope(drop_at(point, call(&locks))).await;
         // The wait is much shorter than the ttl, so expiry cannot hide a leaked lock.
-        let next = locks.lock("a", TTL).wait(STEP * 10).acquire().await;
+        let next = locks
+            .lock("a", TTL)
+            .wait(STEP * 10)
+            .acquire(OnDrop::Release)
+            .await;
         drop(next.unwrap_or_else(|error| panic!("a lock is left at point {point}: {error}")));
         assert_eq!(locks.shutdown(STEP * 10).await, Ok(()), "at point {point}");
         if let Some(output) = output {
@@ -95,7 +99,7 @@ async fn a_plain_call_leaves_no_lock() {
 #[tokio::test(start_paused = true)]
 async fn a_call_that_waits_leaves_no_lock() {
     let behind_a_holder = async |locks: &LockManager| {
-        let guard = locks.lock("a", TTL).acquire().await?;
+        let guard = locks.lock("a", TTL).acquire(OnDrop::Release).await?;
         tokio::spawn(async move {
             sleep(STEP).await;
             guard.release().await
@@ -156,7 +160,7 @@ async fn a_call_without_on_cancel_keeps_its_lock_only_while_its_body_runs() {
             let faults = locks.faults().unwrap();
             faults.slow_down(STEP / 10);
             // One of the points is just after the hand-off.
-            let guard = locks.lock("a", TTL).acquire().await.unwrap();
+            let guard = locks.lock("a", TTL).acquire(OnDrop::Release).await.unwrap();
             tokio::spawn(async move {
                 sleep(STEP).await;
                 guard.release().await
@@ -169,7 +173,11 @@ async fn a_call_without_on_cancel_keeps_its_lock_only_while_its_body_runs() {
                 }
             };
             let output = locks.scope(drop_at(point, call)).await;
-            let next = locks.lock("a", TTL).wait(STEP * 10).acquire().await;
+            let next = locks
+                .lock("a", TTL)
+                .wait(STEP * 10)
+                .acquire(OnDrop::Release)
+                .await;
             assert_eq!(next.is_err(), is_running.get(), "at point {point}");
             kept.push(next.is_err());
             if output.is_some() {
@@ -186,7 +194,9 @@ async fn a_call_without_on_cancel_keeps_its_lock_only_while_its_body_runs() {
 async fn a_guard_that_outlives_its_call_is_noticed() {
     let kept = Cell::new(None);
     leaves_no_lock(async |locks: &LockManager| {
-        kept.set(Some(locks.lock("a", TTL).acquire().await.unwrap()));
+        kept.set(Some(
+            locks.lock("a", TTL).acquire(OnDrop::Release).await.unwrap(),
+        ));
         sleep(STEP).await;
         drop(kept.take());
     })

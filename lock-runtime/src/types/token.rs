@@ -159,6 +159,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::OnDrop;
     use crate::api::manager::LockManager;
 
     thread_local! {
@@ -187,7 +188,11 @@ mod tests {
     async fn call_fails_as_unavailable_without_a_random_source() {
         let locks = LockManager::in_memory();
         let cause = getrandom::Error::UNSUPPORTED;
-        let acquire = || locks.lock("order:1", Duration::from_secs(30)).acquire();
+        let acquire = || {
+            locks
+                .lock("order:1", Duration::from_secs(30))
+                .acquire(OnDrop::Release)
+        };
         SOURCE.set(Err(cause));
         let refused = acquire().await;
         let another = Token::nil().another();

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lock_runtime::OnDrop;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
@@ -50,7 +51,7 @@ pub(crate) async fn child(args: ChildArgs) {
     run_rounds(&args, |id, barrier| {
         let request = locks.lock(format!("order:{id}"), TTL);
         async move {
-            let acquired = request.acquire().await;
+            let acquired = request.acquire(OnDrop::Release).await;
             barrier.wait_while_held().await;
             let is_unavailable = is_unavailable(&acquired);
             if let Ok(guard) = acquired {

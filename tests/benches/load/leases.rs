@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager, redis};
+use lock_runtime::{LockGuard, LockManager, OnDrop, redis};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -52,7 +52,7 @@ async fn acquire_all(locks: &LockManager, leases: usize) -> Vec<LockGuard> {
                 let acquired = locks
                     .lock(format!("order:{id}"), TTL)
                     .renew()
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await;
                 guards.push(acquired.expect("the lock is free"));
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use lock_runtime::OnDrop;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -62,13 +63,16 @@ pub(crate) async fn child(args: ChildArgs) {
         }
         let held = locks
             .lock("order:1", PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("the lock is free");
         let requested = Arc::<AtomicUsize>::default();
         let mut tasks = JoinSet::new();
         for _ in 0..waiters {
-            let waiting = locks.lock("order:1", TTL).wait(PATIENCE).acquire();
+            let waiting = locks
+                .lock("order:1", TTL)
+                .wait(PATIENCE)
+                .acquire(OnDrop::Release);
             let requested = Arc::clone(&requested);
             tasks.spawn(async move {
                 requested.fetch_add(1, Ordering::Relaxed);

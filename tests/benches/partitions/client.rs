@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{env, io, thread};
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::process::Process;
 use tokio::time::sleep;
 
@@ -78,7 +78,12 @@ pub(crate) async fn run(name: &str, url: &str, replicas: &str) {
     let own = Counter::open(Path::new("."), name);
     let input = thread::spawn(|| io::stdin().lines().next());
     while !input.is_finished() {
-        if let Ok(guard) = locks.lock(KEY, TTL).wait(WAIT).acquire().await {
+        if let Ok(guard) = locks
+            .lock(KEY, TTL)
+            .wait(WAIT)
+            .acquire(OnDrop::Release)
+            .await
+        {
             let value = shared.get();
             sleep(BODY).await;
             shared.set(value + 1);

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockGuard, LockManager, redis, redis_lock};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, redis, redis_lock};
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::cluster_async::ClusterConnection;
 use redis::{IntoConnectionInfo, PushInfo};
@@ -158,7 +158,7 @@ impl Product {
         Ok(self
             .0
             .lock(format!("order:{}", key.id), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await?)
     }
 }

@@ -4,7 +4,7 @@ use std::process;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, redis};
+use lock_runtime::{LockGuard, LockManager, OnDrop, redis};
 use redis::aio::MultiplexedConnection;
 use tests::measure::Table;
 use tests::proxy::{Command, Flow, Proxy};
@@ -37,7 +37,7 @@ async fn take(locks: &LockManager, count: usize, ttl: Duration) -> Vec<LockGuard
                 let taken = locks
                     .lock(format!("order:{id}"), ttl)
                     .renew()
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await;
                 guards.push(taken.expect("the lock is free"));
             }

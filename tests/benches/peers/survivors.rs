@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, redis};
+use lock_runtime::{LockManager, OnDrop, redis};
 use tests::history::{History, Interval};
 use tests::measure::{Sample, Table};
 use tests::process::Process;
@@ -42,7 +42,7 @@ pub(crate) async fn child(part: Part) {
         let wanted = locks
             .lock("order:1", ttl)
             .wait(Duration::from_secs(60))
-            .acquire();
+            .acquire(OnDrop::Release);
         let guard = wanted.await.expect("the lock is acquired in time");
         // Read the clock before `remaining()`, so that a process pause between the two reads makes
         // the computed deadline too early rather than too late.
@@ -81,7 +81,12 @@ async fn behind_a_stopped_one(bench: Bench, flavour: Flavour) -> f64 {
     let locks = LockManager::connect(&bench.place.url)
         .await
         .expect("lock-runtime connects");
-    let acquire = || locks.lock("order:1", LONG_TTL).wait(LONG_TTL * 2).acquire();
+    let acquire = || {
+        locks
+            .lock("order:1", LONG_TTL)
+            .wait(LONG_TTL * 2)
+            .acquire(OnDrop::Release)
+    };
     let held = acquire().await.expect("the lock is free");
     let next = tokio::spawn(acquire());
     let child = start(

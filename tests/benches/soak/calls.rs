@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    Lease, LockError, LockErrorKind, LockGuard, LockManager, LockRequest, ReleaseOutcome,
+    Lease, LockError, LockErrorKind, LockGuard, LockManager, LockRequest, OnDrop, ReleaseOutcome,
     redis_lock,
 };
 use tests::call_log::CallRecord;
@@ -288,28 +288,32 @@ impl GuardCalls {
     }
 
     async fn released(self, keys: Vec<u64>, body: Body) -> Result<(), LockError> {
-        let guard = self.request(&keys, &body).acquire().await?;
+        let guard = self.request(&keys, &body).acquire(OnDrop::Release).await?;
         body.run(&guard).await;
         self.release(guard).await;
         Ok(())
     }
 
     async fn fenced(self, key: u64, body: Body) -> Result<(), LockError> {
-        let guard = self.request(&[key], &body).fenced().acquire().await?;
+        let guard = self
+            .request(&[key], &body)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await?;
         body.run(&guard).await;
         self.release(guard).await;
         Ok(())
     }
 
     async fn dropped(self, key: u64, body: Body) -> Result<(), LockError> {
-        let guard = self.request(&[key], &body).acquire().await?;
+        let guard = self.request(&[key], &body).acquire(OnDrop::Release).await?;
         body.run(&guard).await;
         drop(guard);
         Ok(())
     }
 
     async fn extended(self, key: u64, body: Body) -> Result<(), LockError> {
-        let guard = self.request(&[key], &body).acquire().await?;
+        let guard = self.request(&[key], &body).acquire(OnDrop::Release).await?;
         let mut section = body.enter(&guard);
         section.hold_for(body.length).await;
         let extended = guard.extend(body.ttl).await;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::PATIENCE;
 use tests::bystanders::{self, Harm};
 use tests::call_log::{Call, CallHistory, Outcome};
@@ -318,7 +318,7 @@ async fn leases(database: Database, detected: &mut DetectedBugs) {
     let acquire = async |key: &str, ttl| {
         locks
             .lock(key, ttl)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("the lock is free")
     };

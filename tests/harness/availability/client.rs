@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -67,7 +67,7 @@ impl Client {
                 } else {
                     request.wait(wait)
                 };
-                let Ok(guard) = request.acquire().await else {
+                let Ok(guard) = request.acquire(OnDrop::Release).await else {
                     return false;
                 };
                 sleep(body).await;
@@ -89,7 +89,7 @@ impl Client {
             Self::Library(locks) => locks
                 .lock(key, ttl)
                 .renew()
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .ok()
                 .map(Renewed::Library),

@@ -1,6 +1,7 @@
 //! Tests of the `redis-lock` command's connection flags, its use by read-only ACL users, and its
 //! error messages.
 
+use lock_runtime::OnDrop;
 use tests::cluster::start_single;
 use tests::tls::{Authority, TlsFiles};
 use tests::{free_port, temp_dir};
@@ -11,8 +12,17 @@ use super::*;
 async fn read_only_acl_user_can_use_the_ls_and_show_subcommands() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let order = locks.lock("order", TTL).acquire().await.unwrap();
-    let reader = locks.lock("report", TTL).shared().acquire().await.unwrap();
+    let order = locks
+        .lock("order", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let reader = locks
+        .lock("report", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let url = server.url_with("viewer", "password");
     let create_user = async |rules: &str| {
         let command = format!("ACL SETUSER viewer reset on >password {rules}");

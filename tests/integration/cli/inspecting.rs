@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use lock_runtime::OnDrop;
 use tests::PATIENCE;
 use tests::managers::patient;
 use tests::process::Process;
@@ -20,11 +21,15 @@ async fn ls_and_show_print_text_and_json() {
         .unwrap();
     let (status, table, _) = run(&server, &["ls"]).await;
     assert_eq!((status, table.lines().count()), (0, 1), "{table}");
-    let order = locks.lock("order:123", TTL).acquire().await.unwrap();
+    let order = locks
+        .lock("order:123", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let slot = locks
         .lock("gateway", TTL)
         .permits(3)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
 
@@ -76,7 +81,11 @@ async fn ls_and_show_print_text_and_json() {
     }
     // A service may lock a key that itself starts with `lock:`, so that the Redis key has the
     // prefix twice.
-    let twice = locks.lock("lock:order:124", TTL).acquire().await.unwrap();
+    let twice = locks
+        .lock("lock:order:124", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(
         run(&server, &["show", "lock:order:124"])
             .await
@@ -100,9 +109,24 @@ async fn ls_shows_lock_kinds_and_holder_counts() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let _guards = [
-        locks.lock("a", TTL).shared().acquire().await.unwrap(),
-        locks.lock("a", TTL).shared().acquire().await.unwrap(),
-        locks.lock("b", TTL).permits(3).acquire().await.unwrap(),
+        locks
+            .lock("a", TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+        locks
+            .lock("a", TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+        locks
+            .lock("b", TTL)
+            .permits(3)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
     ];
     server.set_px("lock:c", "another", 60_000).await;
     server.call::<i64>(&["HSET", "lock:d", "a", "1"]).await;

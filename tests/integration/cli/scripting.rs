@@ -3,6 +3,8 @@
 
 use std::process::Stdio;
 
+use lock_runtime::OnDrop;
+
 use super::*;
 
 /// `redis-lock run lock:migrate` locks the Redis key `lock:migrate`, even if `lock:lock:migrate`
@@ -35,7 +37,11 @@ async fn run_subcommand_always_strips_the_lock_prefix_from_its_key_argument() {
 async fn run_and_wait_reject_a_key_with_invisible_characters() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let _held = locks.lock("order:123", TTL).await.unwrap();
+    let _held = locks
+        .lock("order:123", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for (prefix, key, cause) in [
         ("lock:", "order:123\r", "U+000D"),
         ("lock:", "order:123\n", "U+000A"),

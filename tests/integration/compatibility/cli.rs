@@ -4,6 +4,7 @@ use std::fs;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use lock_runtime::OnDrop;
 use serde_json::Value;
 use tests::managers::patient;
 use tests::process::Process;
@@ -133,9 +134,17 @@ async fn json_output_keeps_the_names_of_the_kinds() {
     let locks = patient().connect(&server.url()).await.unwrap();
     let lock = |key| locks.lock(key, Duration::from_secs(600));
     let _guards = [
-        lock("exclusive").await.unwrap(),
-        lock("shared").shared().await.unwrap(),
-        lock("permits").permits(2).await.unwrap(),
+        lock("exclusive").acquire(OnDrop::Release).await.unwrap(),
+        lock("shared")
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+        lock("permits")
+            .permits(2)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
     ];
     server.set_px("lock:other_client", "token", 600_000).await;
     server

@@ -13,7 +13,7 @@ mod server_events;
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::{Event, Recorder};
 use tokio::time::{sleep, timeout};
 use tracing::Level;
@@ -91,23 +91,38 @@ async fn exercise(locks: &LockManager) {
     .await
     .unwrap();
     work(locks, "taken", async {}).await.unwrap_err();
-    timeout(TTL, locks.lock("order:taken", TTL).wait(TTL * 2).acquire())
-        .await
-        .unwrap_err();
+    timeout(
+        TTL,
+        locks
+            .lock("order:taken", TTL)
+            .wait(TTL * 2)
+            .acquire(OnDrop::Release),
+    )
+    .await
+    .unwrap_err();
     overrun(locks).await.unwrap_err();
     locks
         .lock("limited", TTL)
         .max_hold(TTL * 2)
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .lost()
         .await;
-    let deleted = locks.lock("deleted", TTL).await.unwrap();
+    let deleted = locks
+        .lock("deleted", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(faults.take_away("deleted"));
     deleted.lost().await;
 
     work(locks, "", async {}).await.unwrap_err();
-    locks.lock("order", Duration::ZERO).await.unwrap_err();
+    locks
+        .lock("order", Duration::ZERO)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     without_manager().await.unwrap_err();
     read(locks, "1", async {
         drop(work(locks, "1", async {}).await.unwrap_err());

@@ -5,7 +5,7 @@ mod settings_in_options;
 
 use std::time::Duration;
 
-use lock_runtime::LockManagerBuilder;
+use lock_runtime::{LockManagerBuilder, OnDrop};
 use tests::events::Recorder;
 use tests::server::RedisServer;
 
@@ -24,7 +24,7 @@ async fn try_url(
         .map_err(|error| error.to_string())?;
     let guard = locks
         .lock("order:1", Duration::from_secs(60))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let keyspace: String = server.call(&["INFO", "keyspace"]).await;

@@ -2,7 +2,7 @@
 //! must not invite a retry (guarantee 4).
 
 use axum::extract::Path;
-use lock_runtime::{MAX_KEY_BYTES, MAX_KEYS};
+use lock_runtime::{MAX_KEY_BYTES, MAX_KEYS, OnDrop};
 
 use super::*;
 use crate::frameworks::send;
@@ -12,7 +12,7 @@ const INVALID_KEYS: [&str; 6] = [
     "empty_list",
     "long_list",
     "blank_guard",
-    "long_try_acquire",
+    "long_guard",
     "blank_run",
 ];
 
@@ -33,11 +33,24 @@ async fn invalid_call(name: &str) -> Result<(), LockError> {
         "blank_placeholder" => redeem("").await,
         "empty_list" => reserve(&[]).await,
         "long_list" => reserve(&(0..=MAX_KEYS).collect::<Vec<_>>()).await,
-        "blank_guard" => locks.lock("", TTL).await.map(drop),
-        "long_try_acquire" => locks.lock(long, TTL).try_acquire().await.map(drop),
+        "blank_guard" => locks.lock("", TTL).acquire(OnDrop::Release).await.map(drop),
+        "long_guard" => locks
+            .lock(long, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .map(drop),
         "blank_run" => locks.lock("", TTL).run(async { Ok(()) }).await,
-        "zero_ttl" => locks.lock("stock", Duration::ZERO).await.map(drop),
-        "needs_run" => locks.lock("stock", TTL).hold_after_ok(TTL).await.map(drop),
+        "zero_ttl" => locks
+            .lock("stock", Duration::ZERO)
+            .acquire(OnDrop::Release)
+            .await
+            .map(drop),
+        "needs_run" => locks
+            .lock("stock", TTL)
+            .hold_after_ok(TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .map(drop),
         _ => unreachable!("{name}"),
     }
 }
@@ -82,7 +95,7 @@ async fn error_reports_earlier_locked_work() {
         let nested = locks.scope(order().run(invalid_call(name))).await;
         let first = order();
         let later = requests::request(&locks, async move {
-            first.await?.release().await;
+            first.acquire(OnDrop::Release).await?.release().await;
             invalid_call(name).await
         });
         for outcome in [nested, later.await] {

@@ -3,6 +3,7 @@
 
 use axum::response::IntoResponse as _;
 use futures_util::future::join_all;
+use lock_runtime::OnDrop;
 use tests::managers::both;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
@@ -52,7 +53,11 @@ fn responses(error: &LockError) -> (u16, bool, Code) {
 async fn error_is_not_retryable_once_a_sibling_has_acquired_a_lock() {
     let (_server, managers) = both().await;
     for locks in &managers {
-        let _busy = locks.lock("order:busy", TTL).await.unwrap();
+        let _busy = locks
+            .lock("order:busy", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         for (failure, status, code) in [
             ("busy", 409, Code::FailedPrecondition),
             ("unavailable", 500, Code::Internal),
@@ -73,7 +78,11 @@ async fn error_is_not_retryable_once_a_sibling_has_acquired_a_lock() {
 #[tokio::test]
 async fn request_in_which_every_call_has_failed_can_be_retried() {
     let locks = LockManager::in_memory();
-    let _busy = locks.lock("order:busy", TTL).await.unwrap();
+    let _busy = locks
+        .lock("order:busy", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for (failure, expected) in [
         ("busy", (409, true, Code::Aborted)),
         ("unavailable", (503, true, Code::Unavailable)),
@@ -91,7 +100,11 @@ async fn request_in_which_every_call_has_failed_can_be_retried() {
 #[tokio::test]
 async fn clone_of_the_error_changes_too() {
     let locks = LockManager::in_memory();
-    let busy = locks.lock("order:busy", TTL).await.unwrap();
+    let busy = locks
+        .lock("order:busy", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let (sender, clone) = oneshot::channel();
     let in_handler = locks.clone();
     let handler = async move {

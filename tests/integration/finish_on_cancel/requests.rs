@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
-use lock_runtime::StoreErrorKind;
+use lock_runtime::{OnDrop, StoreErrorKind};
 use tests::poll::poll_once;
 use tower::{Layer as _, Service as _, service_fn};
 use tracing::Instrument as _;
@@ -60,7 +60,11 @@ async fn request_without_a_lock_is_dropped() {
 #[tokio::test]
 async fn request_that_waits_for_its_first_lock_is_dropped() {
     let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Attribute));
-    let held = locks.lock("stock", TTL).await.unwrap();
+    let held = locks
+        .lock("stock", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let in_handler = Arc::clone(&shop);
     let waiter = async move { in_handler.reserve_stock().await };
     assert!(is_dropped(&locks, waiter.boxed()));
@@ -75,7 +79,7 @@ async fn long_poll_with_release_is_dropped_and_frees_its_lock() {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
     let lock = || locks.lock("feed", TTL).renew().release_on_cancel();
-    let with_guard = lock().acquire().then(async |guard| {
+    let with_guard = lock().acquire(OnDrop::Release).then(async |guard| {
         let _guard = guard?;
         pending().await
     });
@@ -142,12 +146,22 @@ async fn lock_under_a_nested_layer_protects_the_outer_request() {
 async fn cancelled_wait_for_a_further_lock_is_a_warning() {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let _stock = locks.lock("stock", TTL).await.unwrap();
+    let _stock = locks
+        .lock("stock", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let (order, stock) = (locks.lock("order:7", TTL), locks.lock("stock", TTL));
     let handler = async move {
-        order.await?.release().await;
+        order.acquire(OnDrop::Release).await?.release().await;
         // As a timeout inside the layer does.
-        assert!(stock.wait(TTL).acquire().now_or_never().is_none());
+        assert!(
+            stock
+                .wait(TTL)
+                .acquire(OnDrop::Release)
+                .now_or_never()
+                .is_none()
+        );
         Ok(())
     };
     request(&locks, handler).await.unwrap();
@@ -166,7 +180,11 @@ async fn try_join_drops_the_other_calls_and_is_named_in_the_warning() {
     for (stops_early, expected) in [(false, 3), (true, 0)] {
         let (recorder, _installed) = Recorder::install();
         let (locks, paid) = (LockManager::in_memory(), Arc::new(AtomicUsize::new(0)));
-        let _busy = locks.lock("order:4", TTL).await.unwrap();
+        let _busy = locks
+            .lock("order:4", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let payments = [1, 2, 3, 4].map(|order_id| pay(order_id, Arc::clone(&paid)));
         let handler = async move {
             if stops_early {
@@ -202,7 +220,11 @@ async fn moved_request_reenters_its_own_lock() {
 #[tokio::test]
 async fn shutdown_lets_only_protected_requests_acquire_more_locks() {
     let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Attribute));
-    let stock = locks.lock("stock", TTL).await.unwrap();
+    let stock = locks
+        .lock("stock", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     shop.leave_when_charged(checkout(&locks, &shop)).await;
     let mut shutdown = pin!(locks.shutdown(PATIENCE));
     assert!(poll_once(shutdown.as_mut()).is_pending());
@@ -226,7 +248,12 @@ async fn shutdown_counts_a_request_that_is_between_two_locks() {
     let [of_layer, of_handler] = managers.clone();
     let (resume, resumed) = tokio::sync::oneshot::channel();
     let handler = async move {
-        of_handler.lock("order:7", TTL).await?.release().await;
+        of_handler
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await?
+            .release()
+            .await;
         resumed.await.unwrap();
         Ok(())
     };
@@ -346,7 +373,11 @@ async fn actix_request_that_is_dropped_outside_a_worker_is_logged() {
 async fn busy_second_lock_is_a_warning_only_without_a_client() {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let _stock = locks.lock("stock", TTL).await.unwrap();
+    let _stock = locks
+        .lock("stock", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
 
     let shop = Shop::new(Api::Attribute);
     shop.let_gateway_reply();
@@ -404,7 +435,12 @@ async fn max_hold_frees_the_lock_of_a_moved_request_that_hangs() {
     let locks = LockManager::in_memory();
     tokio::time::pause();
     assert!(!is_dropped(&locks, hangs().boxed()));
-    let next = locks.lock("order:7", TTL).wait(TTL).await.unwrap();
+    let next = locks
+        .lock("order:7", TTL)
+        .wait(TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     next.release().await;
     let unfinished = locks.shutdown(Duration::ZERO).await.unwrap_err();
     assert_eq!(unfinished.requests, 1);

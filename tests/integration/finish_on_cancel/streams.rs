@@ -5,6 +5,7 @@ use axum::body::Body;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::routing::{MethodRouter, get};
 use futures_util::{StreamExt as _, stream};
+use lock_runtime::OnDrop;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
@@ -34,7 +35,11 @@ async fn assert_stream_is_not_protected(locks: &LockManager, handler: MethodRout
 #[tokio::test]
 async fn streamed_body_is_dropped_when_its_client_leaves() {
     async fn export() -> Result<Body, LockError> {
-        let guard = LockManager::current().unwrap().lock("feed", TTL).await?;
+        let guard = LockManager::current()
+            .unwrap()
+            .lock("feed", TTL)
+            .acquire(OnDrop::Release)
+            .await?;
         let rows = stream::iter(["row"]).chain(stream::pending());
         let rows = rows.map(move |row| {
             if guard.is_lost() {
@@ -51,7 +56,11 @@ async fn streamed_body_is_dropped_when_its_client_leaves() {
 #[tokio::test]
 async fn websocket_is_not_part_of_its_request() {
     async fn subscribe(upgrade: WebSocketUpgrade) -> Result<axum::response::Response, LockError> {
-        let guard = LockManager::current().unwrap().lock("feed", TTL).await?;
+        let guard = LockManager::current()
+            .unwrap()
+            .lock("feed", TTL)
+            .acquire(OnDrop::Release)
+            .await?;
         Ok(upgrade.on_upgrade(async move |mut socket| {
             let _guard = guard;
             while let Some(Ok(_)) = socket.recv().await {}

@@ -2,6 +2,7 @@
 
 use axum::Router;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
+use lock_runtime::OnDrop;
 use tests::clock::timeout;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tonic::transport::server::TcpIncoming;
@@ -53,7 +54,13 @@ enum Step {
 type Steps = UnboundedSender<Step>;
 
 async fn import(method: Method, mut upload: Streaming<u64>, steps: Steps) -> Result<(), Status> {
-    let lock = async || LockManager::current().unwrap().lock("import", TTL).await;
+    let lock = async || {
+        LockManager::current()
+            .unwrap()
+            .lock("import", TTL)
+            .acquire(OnDrop::Release)
+            .await
+    };
     let _early_guard = match method {
         Method::ReadsThenLocks => None,
         _ => Some(lock().await?),
@@ -62,7 +69,13 @@ async fn import(method: Method, mut upload: Streaming<u64>, steps: Steps) -> Res
     steps.send(Step::Started).unwrap();
     if method == Method::ReadsLate {
         let locks = LockManager::current().unwrap();
-        locks.lock("client", TTL).wait(TTL).await?.release().await;
+        locks
+            .lock("client", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release)
+            .await?
+            .release()
+            .await;
     }
     let report = |status: &Status| steps.send(Step::Failed(status.code())).unwrap();
     while let Some(row) = upload.message().await.inspect_err(report)? {
@@ -128,7 +141,11 @@ async fn cancel_upload(
 ) -> Option<Step> {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let client_is_present = locks.lock("client", TTL).await.unwrap();
+    let client_is_present = locks
+        .lock("client", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let (routes, mut steps) = routes(method);
     let address = serve(host, layer, &locks, routes).await;
     let endpoint = Endpoint::new(format!("http://{address}")).unwrap();

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use lock_runtime::OnDrop;
+
 use super::*;
 
 const TTL: Duration = Duration::from_secs(600);
@@ -244,7 +246,11 @@ async fn retry_after_is_one_second_unless_the_key_is_retained() {
         Ok(())
     }
     let locks = LockManager::in_memory();
-    let _held = locks.lock("order:7", TTL).await.unwrap();
+    let _held = locks
+        .lock("order:7", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let seconds = |outcome: Result<(), LockError>| {
         lock_runtime::Problem::from(outcome.unwrap_err())
             .retry_after()
@@ -335,7 +341,7 @@ async fn partially_completed_work_is_not_retryable() {
     async fn pay_with_guard(locks: &LockManager, id: u64) -> Result<(), LockError> {
         locks
             .lock(format!("stock:{id}"), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .map(drop)
     }
@@ -413,7 +419,11 @@ async fn retained_key_is_retryable_unless_its_work_is_done_or_partly_done() {
     let locks = LockManager::in_memory();
     locks.scope(pay(&[1])).await.unwrap();
     locks.scope(refresh()).await.unwrap();
-    let _running = locks.lock("payment:3", TTL).await.unwrap();
+    let _running = locks
+        .lock("payment:3", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for (outcome, expected) in [
         (locks.scope(pay(&[1])).await, false),
         (locks.scope(pay(&[1, 2])).await, false),
@@ -484,6 +494,7 @@ mod with_actix {
 }
 
 mod with_tonic {
+    use lock_runtime::OnDrop;
     use tonic::transport::{Endpoint, Server, server::TcpIncoming};
     use tonic::{Code, Request, Response, Status};
 
@@ -519,7 +530,11 @@ mod with_tonic {
             .unwrap();
 
         assert_eq!(call(&channel, 7).await, Ok(7));
-        let held = locks.lock("order:7", TTL).acquire().await.unwrap();
+        let held = locks
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let (code, message) = call(&channel, 7).await.unwrap_err();
         assert_eq!(code, Code::Aborted);
         assert!(!message.contains("order"), "{message}");

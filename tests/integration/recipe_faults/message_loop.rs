@@ -6,7 +6,7 @@ use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager};
+use lock_runtime::{LockGuard, LockManager, OnDrop};
 use tests::managers::patient_behind_a_proxy;
 use tests::proxy::{Flow, Proxy};
 use tests::server::RedisServer;
@@ -51,7 +51,14 @@ async fn handle(message: String) {
         }
         "wait for a lock" => {
             server.set_px("lock:order", "another client", 200).await;
-            drop(locks.lock("order", TTL).wait(PATIENCE).await.unwrap());
+            drop(
+                locks
+                    .lock("order", TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap(),
+            );
         }
         "delete the key" => assert!(server.del("lock:session").await),
         "hang" => pending().await,
@@ -68,7 +75,11 @@ async fn run(
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     proxy.requests(Flow::Delay(Duration::from_millis(2)));
     proxy.replies(Flow::Delay(Duration::from_millis(2)));
-    let guard = locks.lock("session", TTL).await.unwrap();
+    let guard = locks
+        .lock("session", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let (sender, mut inbox) = mpsc::channel(backlog.len());
     for message in backlog {
         sender.try_send((*message).to_owned()).unwrap();

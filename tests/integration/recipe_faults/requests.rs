@@ -158,7 +158,7 @@ mod authorization {
 mod duplicates {
     use std::time::Duration;
 
-    use lock_runtime::LockManager;
+    use lock_runtime::{LockManager, OnDrop};
 
     use super::*;
 
@@ -215,7 +215,14 @@ mod duplicates {
         locks.faults().unwrap().give_to("inner", "another", ttl);
         let inner = || {
             let locks = locks.clone();
-            async move { locks.lock("inner", ttl).await.unwrap_err().is_retryable() }
+            async move {
+                locks
+                    .lock("inner", ttl)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap_err()
+                    .is_retryable()
+            }
         };
         let body = async {
             let spawned = tokio::spawn(inner()).await.unwrap();
@@ -224,7 +231,11 @@ mod duplicates {
         let (nested, spawned) = locks.lock("outer", ttl).run(body).await.unwrap();
         assert_eq!((nested, spawned), (false, true));
 
-        let _guard = locks.lock("outer", ttl).await.unwrap();
+        let _guard = locks
+            .lock("outer", ttl)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(inner().await);
     }
 

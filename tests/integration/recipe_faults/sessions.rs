@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::{LockError, LockManager, OnDrop};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -16,7 +16,11 @@ const HOUR: Duration = Duration::from_secs(3600);
 type Client = mpsc::Sender<()>;
 
 async fn open_session(locks: &LockManager) -> Result<Client, LockError> {
-    let guard = locks.lock(KEY, TTL).max_hold(HOUR).acquire().await?;
+    let guard = locks
+        .lock(KEY, TTL)
+        .max_hold(HOUR)
+        .acquire(OnDrop::Release)
+        .await?;
     let (client, mut heartbeats) = mpsc::channel(1);
     tokio::spawn(async move {
         let serve = async move {

@@ -1,10 +1,10 @@
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::{LockError, LockManager, OnDrop};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
 fn compact(runtime: &Handle, locks: &LockManager, index: &Index) -> Result<(), LockError> {
     let lock = locks.lock("index", Duration::from_secs(30)).max_hold(Duration::from_secs(3600));
-    let guard = runtime.block_on(lock.acquire())?;
+    let guard = runtime.block_on(lock.acquire(OnDrop::Release))?;
     index.compact();
     runtime.block_on(guard.release());
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 
 use super::work;
 
@@ -26,13 +26,12 @@ async fn snapshot_displays_one_line_per_holder_and_waiter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn debug_output_identifies_requests_futures_leases_and_faults() {
+async fn debug_output_identifies_requests_leases_and_faults() {
     let locks = LockManager::in_memory();
     let request = || locks.lock("order:7", Duration::from_secs(10));
-    let guard = request().await.unwrap();
+    let guard = request().acquire(OnDrop::Release).await.unwrap();
     for (shown, part) in [
         (format!("{:?}", request()), "ttl: 10s"),
-        (format!("{:?}", request().into_future()), "Acquiring"),
         (format!("{:?}", *guard), guard.token()),
         (format!("{:?}", locks.faults()), "Faults"),
     ] {

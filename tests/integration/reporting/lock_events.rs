@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tracing::Level;
 
@@ -114,7 +114,7 @@ async fn acquisitions_are_reported_by_outcome() {
     let held = locks
         .lock("order:7", Duration::from_secs(60))
         .wait(Duration::ZERO)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let error = work(&locks, 7, 0).await.unwrap_err();

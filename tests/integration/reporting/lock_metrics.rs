@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use metrics_util::CompositeKey;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
@@ -157,9 +157,14 @@ async fn usage_errors_and_losses_are_counted() {
     let recorder = DebuggingRecorder::new();
     let _installed = metrics::set_default_local_recorder(&recorder);
     let locks = LockManager::in_memory();
-    locks.lock("order:7", Duration::ZERO).await.unwrap_err();
+    locks
+        .lock("order:7", Duration::ZERO)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let guard = locks
         .lock("order:7", Duration::from_secs(10))
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert!(locks.faults().unwrap().take_away("order:7"));

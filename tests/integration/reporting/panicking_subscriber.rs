@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use tests::poll::drop_after;
 use tests::process::{is_alone, ran_in_separate_process};
@@ -181,7 +181,11 @@ call!(renewed, "boom:<place>", renew);
 call!(counted, "counted:<place>", release = wait);
 
 async fn assert_free(locks: &LockManager, key: &str) {
-    let guard = locks.lock(key, TTL).wait(PATIENCE).acquire().await;
+    let guard = locks
+        .lock(key, TTL)
+        .wait(PATIENCE)
+        .acquire(OnDrop::Release)
+        .await;
     assert_eq!(
         guard.unwrap().release().await,
         ReleaseOutcome::Released,
@@ -249,7 +253,11 @@ async fn lock_errors_keep_their_kind_when_the_subscriber_panics() {
         return;
     }
     let (server, proxy, [locks, memory]) = setup().await;
-    let held = memory.lock("boom:busy", TTL).acquire().await.unwrap();
+    let held = memory
+        .lock("boom:busy", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(awaited(&memory, "busy").await.unwrap_err().is_busy());
     drop(held);
     server
@@ -320,7 +328,7 @@ async fn release_of_a_lost_lock_leaves_the_key_unchanged_despite_subscriber_pani
             let locks = connect(&proxy).await;
             let guard = locks
                 .lock(format!("boom:{place}"), TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             server.del(&key).await;
@@ -361,7 +369,7 @@ async fn panic_while_reporting_one_lease_does_not_stop_other_renewals() {
     }
     let (server, _proxy, [locks, _]) = setup().await;
     let ttl = Duration::from_secs(3);
-    let renewed = |key: String| locks.lock(key, ttl).renew().acquire();
+    let renewed = |key: String| locks.lock(key, ttl).renew().acquire(OnDrop::Release);
     let mut guards = Vec::new();
     for n in 0..20 {
         guards.push(renewed(format!("n:{n}")).await.unwrap());
@@ -370,7 +378,7 @@ async fn panic_while_reporting_one_lease_does_not_stop_other_renewals() {
     let held = locks
         .lock("boom:max_hold", ttl)
         .max_hold(ttl * 2)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let counted = Arc::new(tokio::sync::Notify::new());

@@ -6,7 +6,7 @@ use std::{env, process, thread};
 
 use fork::{Fork, fork, waitpid};
 use futures_util::future::{join_all, try_join_all};
-use lock_runtime::{LockGuard, LockManager};
+use lock_runtime::{LockGuard, LockManager, OnDrop};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tests::managers::patient;
 use tests::process::{Process, ran_in_separate_process};
@@ -29,7 +29,11 @@ const RUNS: usize = 3;
 
 /// Returns a lock whose key another client has overwritten, which its holder does not know.
 async fn overwritten(locks: &LockManager, server: &RedisServer) -> LockGuard {
-    let guard = locks.lock("import", TTL).await.unwrap();
+    let guard = locks
+        .lock("import", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     server.set(guard.key(), "another holder").await;
     guard
 }
@@ -43,7 +47,7 @@ async fn delete(url: &str, guard: &LockGuard) {
 /// Returns a lock whose loss the manager's thread has found, but may not have queued yet.
 async fn lost(locks: &LockManager, url: &str, key: &str) -> LockGuard {
     let lock = locks.lock(key, Duration::from_secs(3));
-    let guard = lock.renew().await.unwrap();
+    let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
     delete(url, &guard).await;
     // The harness's timer does not exist in a forked child.
     while !guard.is_lost() {
@@ -101,7 +105,12 @@ async fn shutdown_waits_for_every_event_of_a_slow_logger() {
     logger::set_blocked(true);
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let hold = |key: usize| locks.lock(key.to_string(), PATIENCE).renew().acquire();
+    let hold = |key: usize| {
+        locks
+            .lock(key.to_string(), PATIENCE)
+            .renew()
+            .acquire(OnDrop::Release)
+    };
     let guards = try_join_all((0..LOSSES).map(hold)).await.unwrap();
     server.flush().await;
     let are_lost = async || guards.iter().all(|guard| guard.is_lost());
@@ -126,7 +135,13 @@ async fn thread_that_ends_waits_for_the_event_of_its_release() {
     let locks = patient().connect(&server.url()).await.unwrap();
     // The loss of an in-memory lock, as in another test, does not shorten the wait.
     let memory = LockManager::in_memory();
-    memory.lock("short", SLOW_LINE).await.unwrap().lost().await;
+    memory
+        .lock("short", SLOW_LINE)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .lost()
+        .await;
     for run in 1..=RUNS {
         let guard = overwritten(&locks, &server).await;
         let began = Instant::now();
@@ -146,7 +161,11 @@ async fn program() {
     };
     logger::install(Level::DEBUG);
     let locks = patient().connect(&url).await.unwrap();
-    let other = locks.lock("other", TTL).await.unwrap();
+    let other = locks
+        .lock("other", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     if case == "slow logger" {
         logger::set_delay(SLOW_LINE);
         delete(&url, &other).await;
@@ -157,7 +176,11 @@ async fn program() {
     logger::set_blocked(case.starts_with("blocked"));
     logger::set_delay(Duration::from_millis(15));
     let leader = if case == "blocked after the deadline" {
-        let guard = locks.lock("leader", Duration::from_secs(1)).await.unwrap();
+        let guard = locks
+            .lock("leader", Duration::from_secs(1))
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         eventually("the lease expires", PATIENCE, async || guard.is_lost()).await;
         guard
     } else {
@@ -225,7 +248,11 @@ async fn events_beyond_the_limit_are_counted_and_dropped() {
     logger::wait_for_a_blocked_write().await;
 
     for batch in 0..RELEASES / 500 {
-        let lock = |n| locks.lock(format!("{batch}:{n}"), TTL).acquire();
+        let lock = |n| {
+            locks
+                .lock(format!("{batch}:{n}"), TTL)
+                .acquire(OnDrop::Release)
+        };
         let guards = futures_util::future::try_join_all((0..500).map(lock)).await;
         // Outside a runtime, the releases are left to the manager's thread.
         thread::spawn(|| drop(guards.unwrap())).join().unwrap();
@@ -287,7 +314,7 @@ async fn managers_thread_logs_directly_if_no_thread_can_be_started() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let lock = locks.lock("import", Duration::from_secs(3));
-    let guard = lock.renew().await.unwrap();
+    let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
     let _no_more_threads = NoMoreThreads::begin();
     server.del(guard.key()).await;
     let line = logger::wait_for(&outcome("gone")).await;

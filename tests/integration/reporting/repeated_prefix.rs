@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, Problem, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, Problem, redis_lock};
 use tests::events::{Event, Recorder};
 use tests::managers::patient_behind_a_proxy;
 use tests::proxy::Command;
@@ -125,7 +125,10 @@ async fn values_and_quoted_or_other_text_are_accepted() {
     similar(&locks, "7").await.unwrap();
     inside(&locks, "7").await.unwrap();
     inside(&with_prefix(""), "7").await.unwrap();
-    let guard = locks.lock("lock:order:7", Duration::from_secs(30)).await;
+    let guard = locks
+        .lock("lock:order:7", Duration::from_secs(30))
+        .acquire(OnDrop::Release)
+        .await;
     guard.unwrap().release().await;
     assert!(warnings(&events).is_empty(), "{:?}", warnings(&events));
 }

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -23,7 +23,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
     let locks = LockManager::in_memory();
     let held = locks
         .lock("order:7", Duration::from_secs(60))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let release = async {
@@ -58,7 +58,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
     // A call that never acquires the lock also has a span.
     let _held = locks
         .lock("order:8", Duration::from_secs(60))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert!(waits(&locks, 8).await.unwrap_err().is_busy());
@@ -93,7 +93,7 @@ async fn span_records_the_token_stored_in_redis() {
         let (events, _installed) = Recorder::install();
         let held = locks
             .lock("order:7", Duration::from_secs(60))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let mut call = pin!(waits(&locks, 7));

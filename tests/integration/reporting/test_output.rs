@@ -4,6 +4,7 @@ use std::env;
 use std::process::Command;
 use std::time::Duration;
 
+use lock_runtime::OnDrop;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -18,7 +19,7 @@ async fn lose_a_renewed_lock(key: &str) {
     let locks = patient().connect(&url).await.unwrap();
     // The first renewal finds the loss soon after the previous test has ended.
     let lock = locks.lock(key, Duration::from_secs(2));
-    let guard = lock.renew().await.unwrap();
+    let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
     let operator = patient().connect(&url).await.unwrap();
     operator.remove(guard.key(), guard.token()).await.unwrap();
     eventually("the lease is lost", PATIENCE, async || guard.is_lost()).await;

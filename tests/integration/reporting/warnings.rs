@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
@@ -83,7 +83,13 @@ async fn lock_key_that_holds_a_redis_hash_logs_a_warning() {
         let request = locks
             .lock("order:7", Duration::from_secs(10))
             .wait(Duration::from_millis(10));
-        assert!(request.await.unwrap_err().is_busy());
+        assert!(
+            request
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
     }
     let logged = events
         .events()
@@ -135,14 +141,19 @@ async fn lock_renewed_for_many_ttls_logs_repeated_still_held_warnings() {
     let limited = locks
         .lock("limited", ttl)
         .max_hold(ttl * 60)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let is_repeat = |event: &tests::events::Event| {
         event.field("outcome") == "still_held"
             && event.field("held_ms").parse::<u64>().unwrap() >= 60_000
     };
-    let held = locks.lock("report:1", ttl).renew().acquire().await.unwrap();
+    let held = locks
+        .lock("report:1", ttl)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     tokio::select! {
         _ = events.wait_for_within(ttl * 40, is_repeat) => {}
         () = held.lost() => panic!("the lease was lost before the second warning"),
@@ -235,7 +246,12 @@ async fn max_hold_logs_one_warning_even_without_waiters() {
             .filter(|event| event.field("outcome") == "max_hold")
             .count()
     };
-    let guard = locks.lock("order:7", ttl).max_hold(ttl * 2).await.unwrap();
+    let guard = locks
+        .lock("order:7", ttl)
+        .max_hold(ttl * 2)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     guard.lost().await;
     assert_eq!(logged(), 1);
     guard.release().await;
@@ -248,8 +264,18 @@ async fn in_memory_lock_logs_the_max_hold_warning_by_the_time_it_is_released() {
     // The ttl is so short that the waiter has not yet started to watch the holder's key.
     let locks = LockManager::in_memory();
     let ttl = Duration::from_millis(20);
-    let overdue = locks.lock("order:7", ttl).max_hold(ttl * 2).await.unwrap();
-    let _next = locks.lock("order:7", ttl).wait(ttl * 100).await.unwrap();
+    let overdue = locks
+        .lock("order:7", ttl)
+        .max_hold(ttl * 2)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let _next = locks
+        .lock("order:7", ttl)
+        .wait(ttl * 100)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     drop(overdue);
     assert_eq!(
         events

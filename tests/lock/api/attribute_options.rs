@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
 use tests::managers::{both, patient};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -14,6 +14,8 @@ const TTL: Duration = Duration::from_secs(60);
 
 /// Covers guarantee 5 (bounded time and memory).
 mod retention_longer_than_the_ttl {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "job", ttl = "30s", renew, hold_at_least = "5m", manager = locks)]
@@ -41,6 +43,7 @@ mod retention_longer_than_the_ttl {
                 .lock("job", TTL)
                 .renew()
                 .hold_at_least(Duration::MAX)
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .release()
@@ -52,6 +55,8 @@ mod retention_longer_than_the_ttl {
 
 /// Covers guarantee 7 (re-entrancy).
 mod nested_readers {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "doc", ttl = "10s", shared, manager = locks, lease = lock)]
@@ -73,7 +78,12 @@ mod nested_readers {
     async fn nested_reader_reenters_while_a_writer_waits() {
         #[redis_lock(key = "doc", ttl = "60s", shared, manager = locks, lease = lock)]
         async fn read_twice(locks: &LockManager) -> Result<(), LockError> {
-            let writer = tokio::spawn(locks.lock("doc", TTL).wait(PATIENCE).acquire());
+            let writer = tokio::spawn(
+                locks
+                    .lock("doc", TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release),
+            );
             eventually("the writer waits", PATIENCE, async || {
                 !locks.snapshot().waiting.is_empty()
             })
@@ -232,6 +242,8 @@ mod key_expressions {
 
 /// Covers guarantee 1 (mutual exclusion).
 mod conditional_locking {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     struct Service {
@@ -260,7 +272,11 @@ mod conditional_locking {
             service.pay(Some(7), &server).await.unwrap(),
             ["lock:order:7"]
         );
-        let _held = other.lock("order:7", TTL).await.unwrap();
+        let _held = other
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(service.pay(Some(7), &server).await.unwrap_err().is_busy());
     }
 
@@ -289,7 +305,11 @@ async fn skip_handler_returns_the_default_value_only_for_busy_errors() {
 
     let (server, locks, other) = two_processes().await;
     assert_eq!(sweep(&locks).await.unwrap(), Some(3));
-    let held = other.lock("sweep", TTL).await.unwrap();
+    let held = other
+        .lock("sweep", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(sweep(&locks).await.unwrap(), None);
     held.release().await;
     server.config_set("maxmemory", "1").await;
@@ -328,7 +348,11 @@ async fn manager_option_accepts_types_that_wrap_a_lock_manager() {
     }
 
     let (_server, locks, other) = two_processes().await;
-    let _held = other.lock("order:7", TTL).await.unwrap();
+    let _held = other
+        .lock("order:7", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_locks! {
         actix_web::web::Data<LockManager> = actix_web::web::Data::new(locks.clone());
         axum::extract::State<Arc<LockManager>> = axum::extract::State(Arc::new(locks.clone()));

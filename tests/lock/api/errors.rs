@@ -8,7 +8,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use lock_runtime::{
-    KeyFault, LockError, LockErrorKind, LockManager, StoreError, StoreErrorKind, redis_lock,
+    KeyFault, LockError, LockErrorKind, LockManager, OnDrop, StoreError, StoreErrorKind, redis_lock,
 };
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
@@ -19,7 +19,11 @@ const TTL: Duration = Duration::from_secs(60);
 /// Returns a manager whose lock `order:7` has another holder.
 async fn manager_with_held_lock() -> LockManager {
     let locks = LockManager::in_memory();
-    let guard = locks.lock("order:7", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:7", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     // Leak the guard, so that the lock stays held for the rest of the test.
     std::mem::forget(guard);
     locks
@@ -37,6 +41,8 @@ fn error_is_pointer_sized_send_and_sync() {
 
 /// Covers guarantee 5 (bounded time and memory).
 mod oversized_key {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "order:<id>", ttl = "60s", manager = locks)]
@@ -48,10 +54,14 @@ mod oversized_key {
     async fn oversized_key_is_truncated_in_the_message() {
         let locks = LockManager::in_memory();
         let long = "长".repeat(1_000_000);
-        let guard_api = locks.lock(long.as_str(), TTL).acquire().await.unwrap_err();
+        let guard_api = locks
+            .lock(long.as_str(), TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         let multi_key = locks
             .lock_all(["short", &long], TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         let in_a_template = pay(&locks, &long).await.unwrap_err();

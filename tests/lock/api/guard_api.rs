@@ -1,4 +1,4 @@
-//! The guard API: `run`, `run_with_lease`, `try_acquire` and `detach`.
+//! The guard API: `run`, `run_with_lease` and `detach`.
 
 use std::time::Duration;
 
@@ -136,7 +136,7 @@ mod run_with_lease {
     use std::future::pending;
     use std::rc::Rc;
 
-    use lock_runtime::{Lease, LockErrorKind, OnLost, OptionFault};
+    use lock_runtime::{Lease, LockErrorKind, OnDrop, OnLost, OptionFault};
     use tests::clock::timeout;
     use tests::eventually;
     use tests::managers::patient;
@@ -207,7 +207,11 @@ mod run_with_lease {
     #[tokio::test]
     async fn closure_is_not_called_without_the_lock() {
         let locks = LockManager::in_memory();
-        let _held = locks.lock("order:7", TTL).await.unwrap();
+        let _held = locks
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let mut was_called = false;
         let block = |_: &Lease| {
             was_called = true;
@@ -332,62 +336,9 @@ mod run_with_lease {
     }
 }
 
-mod try_acquire {
-    use lock_runtime::LockErrorKind;
-    use tests::server::RedisServer;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn try_acquire_returns_none_while_the_lock_is_held() {
-        let (_server, managers) = both().await;
-        for locks in &managers {
-            let lock = || locks.lock("order:7", TTL);
-            let guard = lock()
-                .try_acquire()
-                .await
-                .unwrap()
-                .expect("the lock is free");
-            assert!(lock().try_acquire().await.unwrap().is_none());
-            assert!(
-                lock()
-                    .wait(Duration::from_millis(10))
-                    .try_acquire()
-                    .await
-                    .unwrap()
-                    .is_none()
-            );
-            let (waited, _) = tokio::join!(lock().wait(PATIENCE).try_acquire(), guard.release());
-            assert!(waited.unwrap().is_some());
-        }
-    }
-
-    /// Covers guarantee 4 (accurate errors).
-    #[tokio::test]
-    async fn try_acquire_returns_err_for_failures_other_than_busy() {
-        let server = RedisServer::start().await;
-        let locks = tests::managers::patient()
-            .connect(&server.url())
-            .await
-            .unwrap();
-        assert_eq!(
-            locks.lock("", TTL).try_acquire().await.unwrap_err().kind(),
-            LockErrorKind::InvalidKey
-        );
-        server.config_set("min-replicas-to-write", "1").await;
-        assert!(
-            locks
-                .lock("order:7", TTL)
-                .try_acquire()
-                .await
-                .unwrap_err()
-                .is_unavailable()
-        );
-    }
-}
-
 /// Covers guarantee 2 (ownership).
 mod detach {
+    use lock_runtime::OnDrop;
     use tests::eventually;
     use tests::managers::patient;
     use tests::quorum::QuorumSet;
@@ -402,12 +353,39 @@ mod detach {
         for url in [server.url(), quorum.url()] {
             let locks = patient().connect(&url).await.unwrap();
             let worker = patient().connect(&url).await.unwrap();
-            let token = locks.lock("export", TTL).renew().await.unwrap().detach();
-            assert!(locks.lock("export", TTL).await.unwrap_err().is_busy());
+            let token = locks
+                .lock("export", TTL)
+                .renew()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap()
+                .detach();
+            assert!(
+                locks
+                    .lock("export", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap_err()
+                    .is_busy()
+            );
             locks.shutdown(PATIENCE).await.unwrap();
-            assert!(worker.lock("export", TTL).await.unwrap_err().is_busy());
+            assert!(
+                worker
+                    .lock("export", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap_err()
+                    .is_busy()
+            );
             assert!(worker.remove("export", &token).await.unwrap());
-            drop(worker.lock("export", TTL).wait(PATIENCE).await.unwrap());
+            drop(
+                worker
+                    .lock("export", TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap(),
+            );
         }
     }
 
@@ -418,10 +396,16 @@ mod detach {
             let token = locks
                 .lock("export", Duration::from_secs(1))
                 .renew()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .detach();
-            let next = locks.lock("export", TTL).wait(PATIENCE).await.unwrap();
+            let next = locks
+                .lock("export", TTL)
+                .wait(PATIENCE)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert!(
                 !locks.remove("export", &token).await.unwrap(),
                 "the token is stale"
@@ -433,8 +417,19 @@ mod detach {
     #[tokio::test]
     async fn lock_detached_after_a_hand_off_still_blocks_the_next_waiter() {
         let (server, locks, other) = two_processes().await;
-        let first = other.lock("export", TTL).await.unwrap();
-        let wait = || tokio::spawn(locks.lock("export", TTL).wait(PATIENCE).acquire());
+        let first = other
+            .lock("export", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let wait = || {
+            tokio::spawn(
+                locks
+                    .lock("export", TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release),
+            )
+        };
         let second = wait();
         eventually("a waiter is queued", PATIENCE, async || {
             server.exists("queue:{lock:export}").await
@@ -460,7 +455,7 @@ mod detach {
             locks.lock("export", TTL).shared(),
             locks.lock("export", TTL).permits(2),
         ] {
-            let token = request.await.unwrap().detach();
+            let token = request.acquire(OnDrop::Release).await.unwrap().detach();
             assert!(other.remove("export", &token).await.unwrap());
             assert!(!server.exists("lock:export").await);
         }
@@ -472,7 +467,7 @@ mod detach {
 mod run {
     use std::future::pending;
 
-    use lock_runtime::{LockErrorKind, OnLost, OptionFault, redis_lock};
+    use lock_runtime::{LockErrorKind, OnDrop, OnLost, OptionFault, redis_lock};
     use tests::calls::is_send;
 
     use super::*;
@@ -500,7 +495,11 @@ mod run {
     #[tokio::test]
     async fn future_is_not_polled_without_the_lock() {
         let (_server, locks, other) = two_processes().await;
-        let _held = other.lock("order:7", TTL).await.unwrap();
+        let _held = other
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let result: Outcome = locks
             .lock("order:7", TTL)
             .run(async { panic!("the future was polled without the lock") })
@@ -595,7 +594,14 @@ mod run {
                 result = locks.lock("order:7", TTL).release_on_cancel().run(body) => panic!("{result:?}"),
                 _ = started => {}
             }
-            drop(locks.lock("order:7", TTL).wait(PATIENCE).await.unwrap());
+            drop(
+                locks
+                    .lock("order:7", TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap(),
+            );
         }
     }
 
@@ -607,7 +613,11 @@ mod run {
             locks.lock("a", TTL).on_lost(OnLost::Cancel),
         ] {
             assert_eq!(
-                request.await.unwrap_err().option_fault(),
+                request
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap_err()
+                    .option_fault(),
                 Some(OptionFault::NeedsRun)
             );
         }

@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use lock_runtime::{
-    Holder, LockErrorKind, LockManager, ReleaseOutcome, StoredKind, StoredLock, TopologyKind,
+    Holder, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoredKind, StoredLock,
+    TopologyKind,
 };
 use tests::cluster::ClusterSet;
 use tests::managers::{both, patient};
@@ -45,7 +46,7 @@ async fn inspect_distinguishes_every_kind_of_lock() {
         let order = locks
             .lock("order:1", TTL)
             .tag("trace 7")
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let found = inspect_held(locks, "order:1").await;
@@ -68,12 +69,19 @@ async fn inspect_distinguishes_every_kind_of_lock() {
 
         let mut readers = Vec::new();
         for _ in 0..2 {
-            readers.push(locks.lock("catalog", TTL).shared().acquire().await.unwrap());
+            readers.push(
+                locks
+                    .lock("catalog", TTL)
+                    .shared()
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap(),
+            );
         }
         let slot = locks
             .lock("gateway", TTL)
             .permits(3)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(
@@ -83,7 +91,7 @@ async fn inspect_distinguishes_every_kind_of_lock() {
         let job = locks
             .lock("job", TTL)
             .hold_at_least(TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(inspect_held(locks, "job").await.to_string(), "exclusive");
@@ -146,7 +154,11 @@ async fn listing_distinguishes_keys_written_by_other_clients_from_locks() {
         .connect(&server.url())
         .await
         .unwrap();
-    let guard = glob_prefixed.lock("a", TTL).acquire().await.unwrap();
+    let guard = glob_prefixed
+        .lock("a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(
         list_lines(&glob_prefixed, "*").await,
         ["l[o]ck*:a exclusive"]
@@ -161,8 +173,23 @@ async fn sorted_set_without_an_expiry_is_not_a_lock() {
     let locks = patient().connect(&server.url()).await.unwrap();
     for score in ["10", "9000000000000"] {
         server.call::<()>(&["ZADD", "lock:a", score, "ada"]).await;
-        assert!(locks.lock("a", TTL).await.unwrap_err().is_busy());
-        assert!(locks.lock("a", TTL).shared().await.unwrap_err().is_busy());
+        assert!(
+            locks
+                .lock("a", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
+        assert!(
+            locks
+                .lock("a", TTL)
+                .shared()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
         let found = inspect_held(&locks, "a").await;
         assert_eq!(
             (found.kind, found.count, found.expires_in),
@@ -201,7 +228,11 @@ async fn listing_is_marked_complete_if_the_lock_count_equals_the_limit() {
     let (_server, managers) = both().await;
     for locks in &managers {
         let keys = ["a", "b", "c"];
-        let _all = locks.lock_all(keys, TTL).acquire().await.unwrap();
+        let _all = locks
+            .lock_all(keys, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let found = locks.list("*").most(3).await.unwrap();
         assert_eq!((found.locks.len(), found.are_all), (3, true));
         let found = locks.list("*").most(2).await.unwrap();
@@ -214,7 +245,8 @@ async fn listing_is_marked_complete_if_the_lock_count_equals_the_limit() {
 async fn removing_a_lock_notifies_only_its_holder() {
     let (_server, managers) = both().await;
     for locks in &managers {
-        let [removed, other] = ["order:1", "order:2"].map(|key| locks.lock(key, TTL).acquire());
+        let [removed, other] =
+            ["order:1", "order:2"].map(|key| locks.lock(key, TTL).acquire(OnDrop::Release));
         let removed = removed.await.unwrap();
         let other = other.await.unwrap();
         assert!(!locks.remove("order:1", "another").await.unwrap());
@@ -231,10 +263,24 @@ async fn removing_a_lock_requires_its_token() {
     let (server, managers) = both().await;
     for locks in &managers {
         let ttl = Duration::from_secs(30);
-        let order = locks.lock("order:1", ttl).acquire().await.unwrap();
+        let order = locks
+            .lock("order:1", ttl)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let readers = [
-            locks.lock("catalog", ttl).shared().acquire().await.unwrap(),
-            locks.lock("catalog", ttl).shared().acquire().await.unwrap(),
+            locks
+                .lock("catalog", ttl)
+                .shared()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap(),
+            locks
+                .lock("catalog", ttl)
+                .shared()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap(),
         ];
         assert!(!locks.remove("order:1", readers[0].token()).await.unwrap());
         assert!(!locks.remove("order:2", order.token()).await.unwrap());
@@ -246,7 +292,7 @@ async fn removing_a_lock_requires_its_token() {
         let kept = locks
             .lock("job", ttl)
             .hold_at_least(ttl)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let token = kept.token().to_owned();
@@ -263,8 +309,16 @@ async fn removing_a_lock_requires_its_token() {
 #[tokio::test]
 async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
     for crate::support::Backend { locks, server, .. } in crate::support::backends().await {
-        let guard = locks.lock("order:1", TTL).await.unwrap();
-        let error = locks.lock("order:1", TTL).await.unwrap_err();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         let stored = inspect_held(&locks, "order:1").await;
         for key in [guard.key(), error.key().unwrap(), &stored.key] {
             assert_eq!(inspect_held(&locks, key).await.key, "lock:order:1");
@@ -272,7 +326,11 @@ async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
         assert!(locks.remove(guard.key(), guard.token()).await.unwrap());
         assert_eq!(locks.inspect("order:1").await.unwrap(), None);
         if server.is_none() {
-            let guard = locks.lock("order:2", TTL).await.unwrap();
+            let guard = locks
+                .lock("order:2", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert!(locks.faults().unwrap().take_away(guard.key()));
         }
     }
@@ -282,8 +340,12 @@ async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
 async fn name_that_starts_with_the_prefix_keeps_its_meaning() {
     for backend in crate::support::backends().await {
         let locks = &backend.locks;
-        let short = locks.lock("a", TTL).await.unwrap();
-        let long = locks.lock("lock:a", TTL).await.unwrap();
+        let short = locks.lock("a", TTL).acquire(OnDrop::Release).await.unwrap();
+        let long = locks
+            .lock("lock:a", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(inspect_held(locks, "lock:a").await.key, long.key());
         assert_eq!(inspect_held(locks, long.key()).await.key, long.key());
         // The token selects the lock.
@@ -298,8 +360,17 @@ async fn removed_lock_passes_to_a_local_waiter() {
     let (server, managers) = both().await;
     for locks in &managers {
         for use_del in [false, true] {
-            let holder = locks.lock("order:1", TTL).acquire().await.unwrap();
-            let next = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+            let holder = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
+            let next = tokio::spawn(
+                locks
+                    .lock("order:1", TTL)
+                    .wait(TTL)
+                    .acquire(OnDrop::Release),
+            );
             eventually("the waiter is queued", PATIENCE, async || {
                 locks.snapshot().waiting.len() == 1
             })
@@ -328,9 +399,20 @@ async fn local_waiters_send_one_command_to_check_a_long_held_key() {
     server.load_scripts().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let monitor = Monitor::attach(&server);
-    let holder = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let holder = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiters: Vec<_> = (0..3)
-        .map(|_| tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire()))
+        .map(|_| {
+            tokio::spawn(
+                locks
+                    .lock("order:1", TTL)
+                    .wait(TTL)
+                    .acquire(OnDrop::Release),
+            )
+        })
         .collect();
     monitor
         .wait_for(|command| command.is_script_on("lock:order:1"))
@@ -365,7 +447,7 @@ async fn longest_owner_and_tag_are_not_truncated() {
         .lock("job", TTL)
         .tag(&owner)
         .hold_at_least(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let token = job.token().to_owned();
@@ -379,6 +461,7 @@ async fn longest_owner_and_tag_are_not_truncated() {
     let error = locks
         .lock("job", TTL)
         .wait(Duration::from_nanos(1))
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert!(error.holder().is_some_and(Holder::is_kept));
@@ -391,7 +474,13 @@ async fn listing_includes_locks_from_all_cluster_nodes() {
     let locks = patient().connect(&cluster.url()).await.unwrap();
     let mut guards = Vec::new();
     for n in 0..20 {
-        guards.push(locks.lock(format!("n:{n}"), TTL).acquire().await.unwrap());
+        guards.push(
+            locks
+                .lock(format!("n:{n}"), TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap(),
+        );
     }
     assert_eq!(list_lines(&locks, "n:*").await.len(), 20);
     assert!(locks.remove("n:7", guards[7].token()).await.unwrap());
@@ -402,7 +491,11 @@ async fn listing_includes_locks_from_all_cluster_nodes() {
 async fn inspect_on_a_quorum_reports_the_state_that_most_servers_have() {
     let quorum = QuorumSet::start(3).await;
     let locks = patient().connect(&quorum.url()).await.unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     eventually("the key is on all servers", PATIENCE, async || {
         quorum.count(guard.key()).await == 3
     })
@@ -438,6 +531,8 @@ async fn inspect_on_a_quorum_reports_the_state_that_most_servers_have() {
 
 /// `snapshot` reports the locks and waiters of this process.
 mod snapshot {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[tokio::test]
@@ -445,11 +540,25 @@ mod snapshot {
         let (_server, managers) = both().await;
         for locks in &managers {
             assert_eq!(locks.snapshot(), lock_runtime::Snapshot::default());
-            let held = locks.lock("order:1", TTL).renew().acquire().await.unwrap();
-            let other = locks.lock_all(["b", "a"], TTL).acquire().await.unwrap();
+            let held = locks
+                .lock("order:1", TTL)
+                .renew()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
+            let other = locks
+                .lock_all(["b", "a"], TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let mut waiters = Vec::new();
             for position in 0..3 {
-                waiters.push(tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire()));
+                waiters.push(tokio::spawn(
+                    locks
+                        .lock("order:1", TTL)
+                        .wait(TTL)
+                        .acquire(OnDrop::Release),
+                ));
                 eventually("the waiter is queued", PATIENCE, async || {
                     locks.snapshot().waiting.len() == position + 1
                 })
@@ -486,7 +595,12 @@ mod snapshot {
     async fn lost_lease_is_not_shown_as_renewed() {
         let (_server, managers) = both().await;
         for locks in &managers {
-            let guard = locks.lock("order:1", TTL).renew().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .renew()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert!(locks.snapshot().held[0].is_renewed);
             assert!(locks.remove("order:1", guard.token()).await.unwrap());
             let held = &locks.snapshot().held[0];
@@ -500,7 +614,12 @@ mod snapshot {
             let server = RedisServer::start().await;
             let locks = patient().connect(&server.url()).await.unwrap();
             let ttl = Duration::from_secs(3);
-            let guard = locks.lock("order:1", ttl).renew().await.unwrap();
+            let guard = locks
+                .lock("order:1", ttl)
+                .renew()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             if is_down {
                 server.kill().await;
             } else {
@@ -515,7 +634,11 @@ mod snapshot {
     async fn snapshot_shows_pending_releases() {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         server.pause();
         drop(guard);
         let now = locks.snapshot();
@@ -541,7 +664,7 @@ async fn remove_method_finds_holders_beyond_the_100_that_inspect_lists() {
                 locks
                     .lock("gateway", TTL)
                     .permits(200)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap(),
             );
@@ -585,7 +708,11 @@ async fn removing_with_an_unknown_token_sends_no_release() {
 #[tokio::test]
 async fn in_memory_listing_does_not_hang_on_patterns_with_many_wildcards() {
     let locks = LockManager::in_memory();
-    let _guard = locks.lock("a".repeat(200), TTL).acquire().await.unwrap();
+    let _guard = locks
+        .lock("a".repeat(200), TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for (pattern, count) in [
         ("*a".repeat(40) + "b", 0),
         ("*a".repeat(40), 1),

@@ -14,6 +14,8 @@ const TTL: Duration = Duration::from_secs(60);
 /// `Duration::MAX` means "no limit", and so does any duration that would overflow the clock
 /// (guarantee 5).
 mod huge_durations {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     const HUGE: [Duration; 4] = [
@@ -31,10 +33,15 @@ mod huge_durations {
                 let guard = locks
                     .lock("order:1", TTL)
                     .wait(wait)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap();
-                let mut waiter = pin!(locks.lock("order:1", TTL).wait(wait).acquire());
+                let mut waiter = pin!(
+                    locks
+                        .lock("order:1", TTL)
+                        .wait(wait)
+                        .acquire(OnDrop::Release)
+                );
                 assert!(poll_once(waiter.as_mut()).is_pending());
                 assert_eq!(guard.release().await, ReleaseOutcome::Released);
                 assert_eq!(
@@ -50,14 +57,19 @@ mod huge_durations {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
         let ttl = Duration::from_secs(3);
-        let plain = locks.lock("order:1", ttl).renew().acquire().await.unwrap();
+        let plain = locks
+            .lock("order:1", ttl)
+            .renew()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let mut held = Vec::new();
         for (n, limit) in HUGE.into_iter().enumerate() {
             held.push(
                 locks
                     .lock(format!("bounded:{n}"), ttl)
                     .max_hold(limit)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap(),
             );
@@ -85,7 +97,7 @@ mod huge_durations {
             let guard = locks
                 .lock("order:1", TTL)
                 .max_hold(limit)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             tokio::time::sleep(TTL * 100).await;
@@ -108,8 +120,18 @@ mod huge_durations {
                 builder().connect(&server.url()).await.unwrap(),
                 builder().build_in_memory(),
             ] {
-                let guard = locks.lock("order:1", TTL).fenced().acquire().await.unwrap();
-                let mut waiter = pin!(locks.lock("order:1", TTL).wait(span).acquire());
+                let guard = locks
+                    .lock("order:1", TTL)
+                    .fenced()
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap();
+                let mut waiter = pin!(
+                    locks
+                        .lock("order:1", TTL)
+                        .wait(span)
+                        .acquire(OnDrop::Release)
+                );
                 assert!(poll_once(waiter.as_mut()).is_pending());
                 assert!(guard.fence() > Some(0));
                 assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -124,12 +146,20 @@ mod huge_durations {
     async fn huge_ttl_is_rejected() {
         let locks = LockManager::in_memory();
         for ttl in HUGE {
-            let error = locks.lock("order:1", ttl).acquire().await.unwrap_err();
+            let error = locks
+                .lock("order:1", ttl)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err();
             assert!(
                 error.option_fault() == Some(OptionFault::TtlTooLong),
                 "{error}"
             );
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert!(
                 guard
                     .extend(ttl)
@@ -147,7 +177,7 @@ mod endless_input {
     use std::cell::Cell;
     use std::fmt;
 
-    use lock_runtime::{KeyFault, LockError, MAX_KEYS, redis_lock};
+    use lock_runtime::{KeyFault, LockError, MAX_KEYS, OnDrop, redis_lock};
 
     use super::*;
 
@@ -171,7 +201,12 @@ mod endless_input {
             consumed.take(),
         );
         let guard_api = (
-            locks.lock_all(skus(), TTL).await.unwrap_err().key_fault(),
+            locks
+                .lock_all(skus(), TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err()
+                .key_fault(),
             consumed.take(),
         );
         assert_eq!(attribute, guard_api);
@@ -235,6 +270,7 @@ mod endless_input {
             locks
                 .lock("order:1", TTL)
                 .tag(Endless)
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .token()

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockErrorKind, LockManager, StoreErrorKind, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, StoreErrorKind, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -481,7 +481,11 @@ async fn dropped_call_stops_renewal_and_a_waiter_gets_the_lock_when_it_expires()
             ] {
                 let started = std::time::Instant::now();
                 gateway.cancel_midway(backend.locks.scope(call)).await;
-                let next = waiter.lock("order:1", TTL).wait(PATIENCE).await;
+                let next = waiter
+                    .lock("order:1", TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release)
+                    .await;
                 assert!(started.elapsed() >= Duration::from_millis(990));
                 next.unwrap().release().await;
             }
@@ -496,7 +500,11 @@ async fn caller_that_was_already_waiting_gets_a_kept_key_as_soon_as_it_expires()
     let call = tokio::time::timeout(TTL / 10, locks.scope(renews(Gateway::new())));
     let waiter = async {
         tokio::time::sleep(TTL / 20).await;
-        locks.lock("order:1", TTL).wait(2 * TTL).await
+        locks
+            .lock("order:1", TTL)
+            .wait(2 * TTL)
+            .acquire(OnDrop::Release)
+            .await
     };
     let (dropped, granted) = tokio::join!(call, waiter);
     assert!(dropped.is_err() && granted.is_ok());

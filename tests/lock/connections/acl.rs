@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use lock_runtime::{LockManagerBuilder, ReleaseOutcome};
+use lock_runtime::{LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::managers::{patient, patient_connection};
 use tests::quorum::QuorumSet;
@@ -89,13 +89,23 @@ async fn documented_acl_suffices_behind_a_proxy() {
     let envoy = Double::Envoy.start(&server[0]);
     let locks = patient().connect(&as_user(&envoy.url())).await.unwrap();
     let both = || locks.lock_all(["a", "b"], PATIENCE);
-    let released = both().await.unwrap().release().await;
+    let released = both()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .release()
+        .await;
     assert_eq!(released, ReleaseOutcome::Released);
 
     let more = acl_under("Read locks, semaphores and fencing");
     server[0].call::<()>(&more).await;
     for request in [both().shared(), both().permits(2)] {
-        let released = request.await.unwrap().release().await;
+        let released = request
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap()
+            .release()
+            .await;
         assert_eq!(released, ReleaseOutcome::Released);
     }
     assert_nothing_denied(&server).await;
@@ -140,7 +150,7 @@ async fn documented_acl_suffices_during_slot_migration() {
     let guard = managers
         .one
         .lock("moving", PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(to.keys("*").await, [guard.key()]);
@@ -170,7 +180,7 @@ async fn assert_acl_suffices_with_sentinel(
     let guard = managers
         .one
         .lock("first", PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     eventually(

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use redis::RedisError;
 use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
 use redis::cluster::ClusterClient;
@@ -86,7 +86,7 @@ async fn pool_serves_more_callers_than_connections() {
                     .lock("order:1", TTL)
                     .wait(PATIENCE * 3)
                     .renew()
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap();
                 assert_eq!(
@@ -107,7 +107,7 @@ async fn pool_serves_more_callers_than_connections() {
                 locks
                     .lock(format!("{kind}:{n}"), TTL)
                     .renew()
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap(),
             );
@@ -132,7 +132,13 @@ async fn cancelled_call_on_a_pool_leaves_no_key() {
     let server = RedisServer::start().await;
     for (_, locks) in managers_on_pools(&server).await {
         for polls in 0..6 {
-            drop(drop_after(locks.lock("order:1", PATIENCE * 6).acquire(), polls).await);
+            drop(
+                drop_after(
+                    locks.lock("order:1", PATIENCE * 6).acquire(OnDrop::Release),
+                    polls,
+                )
+                .await,
+            );
         }
         locks.shutdown(PATIENCE).await.unwrap();
         eventually("the key is gone", PATIENCE, async || {
@@ -156,7 +162,11 @@ async fn exhausted_or_failing_pool_makes_the_lock_unavailable() {
     let locks = LockManager::builder()
         .response_timeout(Duration::from_millis(50))
         .build_on_pool(empty);
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable);
     assert_eq!(
         error.store_error().unwrap().kind(),
@@ -167,7 +177,11 @@ async fn exhausted_or_failing_pool_makes_the_lock_unavailable() {
 
     let failing_pool = || async { Err::<MultiplexedConnection, _>("no more today") };
     let locks = LockManager::builder().build_on_pool(failing_pool);
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(
         error.store_error().unwrap().kind(),
         StoreErrorKind::Connection,
@@ -196,7 +210,12 @@ async fn waiter_retries_an_exhausted_pool_without_leaking_connections() {
     let locks = LockManager::builder()
         .response_timeout(Duration::from_millis(50))
         .build_on_pool(empty);
-    let call = tokio::spawn(locks.lock("order:1", TTL).wait(PATIENCE).acquire());
+    let call = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    );
     eventually("the waiter retries the checkout", PATIENCE, async || {
         requests.load(Ordering::SeqCst) > 4
     })
@@ -242,7 +261,7 @@ async fn pool_connection_that_opens_after_a_timeout_is_used_by_the_next_call() {
     assert_eq!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .kind(),
@@ -258,7 +277,7 @@ async fn pool_connection_that_opens_after_a_timeout_is_used_by_the_next_call() {
         locks
             .lock("order:1", TTL)
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap(),
     );
@@ -273,6 +292,8 @@ async fn cluster_connection() -> (RedisServer, Proxy, ClusterConnection) {
 }
 
 mod cluster_client {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// Leases in many slots on all nodes are renewed for three ttls (guarantee 1).
@@ -292,7 +313,14 @@ mod cluster_client {
             let slot = slot_of(&format!("lock:{key}"));
             if !slots.contains(&slot) {
                 slots.push(slot);
-                guards.push(locks.lock(key, ttl).renew().acquire().await.unwrap());
+                guards.push(
+                    locks
+                        .lock(key, ttl)
+                        .renew()
+                        .acquire(OnDrop::Release)
+                        .await
+                        .unwrap(),
+                );
             }
             if slots.len() == 50 {
                 break;
@@ -320,14 +348,22 @@ mod cluster_client {
         let locks = LockManager::builder()
             .response_timeout(PATIENCE)
             .build_on(connection);
-        let first = locks.lock("order:2", PATIENCE * 6).acquire().await.unwrap();
+        let first = locks
+            .lock("order:2", PATIENCE * 6)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(first.release().await, ReleaseOutcome::Released);
         for _ in 0..5 {
             proxy.next_where(
                 |command| command.is_script_on(KEY) || command.is("SET"),
                 Fault::CutReply,
             );
-            match locks.lock("order:1", PATIENCE * 6).acquire().await {
+            match locks
+                .lock("order:1", PATIENCE * 6)
+                .acquire(OnDrop::Release)
+                .await
+            {
                 Ok(guard) => assert_eq!(guard.release().await, ReleaseOutcome::Released),
                 Err(error) => assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}"),
             }
@@ -349,9 +385,17 @@ mod cluster_client {
             .response_timeout(PATIENCE)
             .build_on(connection);
         // Acquire and release another lock first, so that the server has cached the scripts.
-        let first = locks.lock("order:2", PATIENCE * 6).acquire().await.unwrap();
+        let first = locks
+            .lock("order:2", PATIENCE * 6)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(first.release().await, ReleaseOutcome::Released);
-        let guard = locks.lock("order:1", PATIENCE * 6).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", PATIENCE * 6)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         proxy.next_where(|command| command.is_script_on(KEY), Fault::CutReply);
         assert_eq!(guard.release().await, ReleaseOutcome::Unknown);
         assert!(!server.exists(KEY).await);
@@ -362,7 +406,11 @@ mod cluster_client {
 
         // If the lease expired before the release, the outcome is `NotHeld`, whether or not the
         // connection resent the release.
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         eventually("the lease has expired", PATIENCE, async || {
             guard.is_lost() && !server.exists(KEY).await
         })
@@ -391,7 +439,11 @@ async fn release_reports_a_deleted_key_on_connections_that_never_resend() {
         deadpool,
         bb8,
     ] {
-        let guard = locks.lock("order:1", PATIENCE * 6).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", PATIENCE * 6)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(server.del(KEY).await);
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
     }
@@ -407,14 +459,18 @@ async fn acquisition_rejected_with_oom_sends_only_one_cleanup() {
         .response_timeout(PATIENCE)
         .build_on(server.connection().await);
     // Acquire and release another lock first, so that the server has cached the scripts.
-    let first = locks.lock("order:2", PATIENCE * 6).acquire().await.unwrap();
+    let first = locks
+        .lock("order:2", PATIENCE * 6)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(first.release().await, ReleaseOutcome::Released);
     server.config_set("maxmemory", "1").await;
     let monitor = Monitor::attach(&server);
     for _ in 0..ATTEMPTS {
         let error = locks
             .lock("order:1", PATIENCE * 6)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         assert!(
@@ -445,8 +501,17 @@ async fn release_succeeds_if_handoff_hits_oom() {
     let locks = LockManager::builder()
         .response_timeout(PATIENCE)
         .build_on(server.connection().await);
-    let guard = locks.lock("order:1", PATIENCE * 6).acquire().await.unwrap();
-    let next = tokio::spawn(locks.lock("order:1", PATIENCE * 6).wait(PATIENCE).acquire());
+    let guard = locks
+        .lock("order:1", PATIENCE * 6)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let next = tokio::spawn(
+        locks
+            .lock("order:1", PATIENCE * 6)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    );
     eventually("the next caller is waiting", PATIENCE, async || {
         locks.snapshot().waiting.len() == 1
     })

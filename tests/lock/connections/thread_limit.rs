@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::patient;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -13,7 +13,11 @@ use tests::{PATIENCE, eventually};
 const TTL: Duration = Duration::from_secs(600);
 
 async fn lock_and_release(locks: &LockManager) {
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -27,7 +31,11 @@ async fn manager_reconnects_to_a_host_name_without_a_new_thread() {
     let proxy = Proxy::start(server.port());
     let url = format!("redis://localhost:{}", proxy.port());
     let locks = patient().connect(&url).await.unwrap();
-    let held = locks.lock("order:2", TTL).acquire().await.unwrap();
+    let held = locks
+        .lock("order:2", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     // The stack of a lookup that is still ending would become free later.
     eventually("the lookup's thread ends", PATIENCE, async || {
         let threads = fs::read_dir("/proc/self/task").unwrap().flatten();

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
-use lock_runtime::{Credentials, LockError, LockErrorKind, ReleaseOutcome, StoreErrorKind, Tls};
+use lock_runtime::{
+    Credentials, LockError, LockErrorKind, OnDrop, ReleaseOutcome, StoreErrorKind, Tls,
+};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -86,7 +88,12 @@ async fn private_ca_and_client_certificate_work() {
         .connect(&secure.url())
         .await
         .unwrap();
-    let guard = locks.lock("order:1", TTL).renew().acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -98,7 +105,11 @@ async fn server_may_offer_only_one_tls_version() {
         secure.server.config_set("tls-protocols", version).await;
         let builder = patient().tls(certificates(&authority));
         let locks = builder.connect(&secure.url()).await.expect(version);
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
 }
@@ -119,7 +130,11 @@ async fn key_of_another_certificate_fails_each_connection() {
     let [client, other] = [(); 2].map(|()| authority.certificate(&["client"]));
     let tls = certificates(&authority).client_pem(client.pem, other.key);
     let locks = patient().tls(tls).connect_lazy(&secure.url()).unwrap();
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let kind = error.store_error().unwrap().kind();
     assert_eq!(kind, StoreErrorKind::Connection, "{error}");
 }
@@ -134,7 +149,11 @@ async fn burst_that_exceeds_the_socket_buffer_is_written_completely() {
     let locks = builder.connect(&secure.url()).await.unwrap();
     secure.server.pause();
     let padding = "x".repeat(1_000);
-    let acquire = |n| locks.lock(format!("{n}:{padding}"), TTL * 10).acquire();
+    let acquire = |n| {
+        locks
+            .lock(format!("{n}:{padding}"), TTL * 10)
+            .acquire(OnDrop::Release)
+    };
     let mut calls: Vec<_> = (0..6_000).map(|n| Box::pin(acquire(n))).collect();
     for call in &mut calls {
         assert!(poll_once(call.as_mut()).is_pending());
@@ -179,7 +198,11 @@ async fn disabling_certificate_verification_must_be_explicit_and_logs_a_warning(
         .await
         .unwrap();
     assert_eq!(warnings(), 1);
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -339,7 +362,11 @@ async fn clusters_and_quorums_are_reached_over_tls() {
     let with = || patient().tls(certificates(&authority));
     let locks = with().address_map(map).connect(&url).await.unwrap();
     for n in 0..20 {
-        let guard = locks.lock(format!("n:{n}"), TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock(format!("n:{n}"), TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(
             cluster.get(guard.key()).await.as_deref(),
             Some(guard.token())
@@ -357,7 +384,7 @@ async fn clusters_and_quorums_are_reached_over_tls() {
     assert_eq!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -392,7 +419,11 @@ async fn sentinels_and_their_primary_are_reached_over_tls() {
             .connect(&url)
             .await
             .unwrap();
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(
             set.servers()[0].get(guard.key()).await.as_deref(),
             Some(guard.token())
@@ -421,7 +452,11 @@ async fn sentinels_and_their_primary_are_reached_over_tls() {
     let (new, _) = set.promoted(&set.servers()[0]).await;
     for locks in managers {
         eventually("the new primary grants the lock", PATIENCE, async || {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let is_on_new = new.get(guard.key()).await.as_deref() == Some(guard.token());
             guard.release().await;
             is_on_new
@@ -431,6 +466,8 @@ async fn sentinels_and_their_primary_are_reached_over_tls() {
 }
 
 mod credentials {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     async fn set_user_password(server: &RedisServer, password: &str) {
@@ -467,7 +504,11 @@ mod credentials {
             let connected = provider_calls.load(Ordering::SeqCst);
             set_user_password(&server, &format!("secret-{connected}")).await;
             for _ in 0..20 {
-                let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+                let guard = locks
+                    .lock("order:1", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap();
                 assert_eq!(guard.release().await, ReleaseOutcome::Released, "{n}");
             }
             eventually("the provider is called again", PATIENCE, async || {
@@ -508,7 +549,11 @@ mod credentials {
         );
         let url = format!("redis://app:secret@127.0.0.1:{}", proxy.port());
         let locks = patient().connect(&url).await.unwrap();
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
         assert_eq!(
             proxy.wait_for("CLIENT").await.words(),
@@ -542,7 +587,11 @@ mod credentials {
                 .count()
         };
         eventually("AUTH is retried", PATIENCE, async || tries() >= 3).await;
-        let _guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let _guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(
             proxy.wait_for("SET").await.connection,
             proxy.wait_for("AUTH").await.connection
@@ -586,7 +635,11 @@ mod credentials {
             began.elapsed()
         );
         assert!(
-            locks.lock("order:1", TTL).acquire().await.is_ok(),
+            locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .is_ok(),
             "the connection is still authenticated"
         );
     }
@@ -637,7 +690,8 @@ mod credentials {
             let connecting = builder().connect_timeout(TIMEOUT).connect(url);
             let lazy = builder().response_timeout(TIMEOUT).connect_lazy(url);
             let lazy = lazy.unwrap();
-            let (connected, called) = tokio::join!(connecting, lazy.lock("a", TTL).acquire());
+            let (connected, called) =
+                tokio::join!(connecting, lazy.lock("a", TTL).acquire(OnDrop::Release));
             assert_names(connected.unwrap_err(), "connect_timeout");
             assert_names(called.unwrap_err(), "response_timeout");
         }))
@@ -688,7 +742,13 @@ mod credentials {
             .connect(&server.url())
             .await
             .unwrap();
-        assert!(locks.lock("order:1", TTL).acquire().await.is_ok());
+        assert!(
+            locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .is_ok()
+        );
         assert!(!format!("{locks:?}").contains("right"));
     }
 }

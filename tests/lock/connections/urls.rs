@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    Credentials, LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind, Tls,
+    Credentials, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, Tls,
 };
 use tests::cluster::start_single;
 use tests::managers::patient;
@@ -31,7 +31,11 @@ async fn connect(url: &str) -> LockManager {
 }
 
 async fn lock_and_release(locks: &LockManager) {
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -40,7 +44,7 @@ async fn assert_locks_in(url: &str, server: &RedisServer, database: u8) {
     let guard = connect(url)
         .await
         .lock("order:1", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     eventually(
@@ -138,7 +142,11 @@ async fn assert_accepted_everywhere(queries: &[&str]) {
     ] {
         for (index, query) in queries.iter().enumerate() {
             let locks = connect(&format!("{url}?{query}")).await;
-            let guard = locks.lock(format!("order:{index}"), TTL).await.unwrap();
+            let guard = locks
+                .lock(format!("order:{index}"), TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::PATIENCE;
 use tests::managers::patient;
 use tests::monitor::{Executed, Monitor};
@@ -130,7 +130,7 @@ async fn scripts_are_reloaded_after_script_flush() {
     server.script_flush().await;
     let guard = locks
         .lock("order:1", Duration::from_secs(30))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -138,7 +138,7 @@ async fn scripts_are_reloaded_after_script_flush() {
 
     let guard = locks
         .lock("order:1", Duration::from_secs(30))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     server.script_flush().await;
@@ -186,7 +186,7 @@ async fn extend_never_shortens_the_lease_or_recreates_a_deleted_key() {
     let locks = patient().connect(&server.url()).await.unwrap();
     let guard = locks
         .lock("order:1", Duration::from_secs(30))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
 
@@ -222,7 +222,7 @@ async fn non_string_key_is_busy_and_left_unchanged() {
     assert!(
         locks
             .lock("order:1", Duration::from_secs(30))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
@@ -231,7 +231,7 @@ async fn non_string_key_is_busy_and_left_unchanged() {
     server.del("lock:order:1").await;
     let guard = locks
         .lock("order:1", Duration::from_secs(30))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     server.del("lock:order:1").await;

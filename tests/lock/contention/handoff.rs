@@ -3,7 +3,7 @@
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::server::RedisServer;
@@ -16,11 +16,16 @@ const TTL: Duration = Duration::from_secs(30);
 type Waiter = JoinHandle<Result<LockGuard, LockError>>;
 
 fn spawn_waiter(locks: &LockManager) -> Waiter {
-    tokio::spawn(locks.lock("order:1", TTL).wait(PATIENCE).acquire())
+    tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    )
 }
 
 async fn take(locks: &LockManager) -> Result<LockGuard, LockError> {
-    locks.lock("order:1", TTL).acquire().await
+    locks.lock("order:1", TTL).acquire(OnDrop::Release).await
 }
 
 /// Returns whether a command releases the lock and acquires it for the next caller.
@@ -253,7 +258,12 @@ async fn lost_lock_is_not_handed_off() {
 async fn handoff_to_unpolled_waiter_is_revoked() {
     let (server, _proxy, locks) = behind_a_proxy().await;
     let held = take(&locks).await.unwrap();
-    let mut parked: Pin<&mut _> = pin!(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let mut parked: Pin<&mut _> = pin!(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release)
+    );
     assert!(poll_once(parked.as_mut()).is_pending());
     let next = spawn_waiter(&locks);
     tokio::task::yield_now().await;

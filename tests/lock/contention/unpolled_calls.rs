@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use lock_runtime::{LockError, LockGuard, LockManager};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
 use tokio::task::JoinHandle;
 
 use crate::support::freeze_clock;
@@ -27,7 +27,12 @@ type Acquired = Result<LockGuard, LockError>;
 /// Returns a stream that acquires `order:ID` for all ids concurrently.
 fn batch(locks: &LockManager, ids: Range<usize>, wait: Duration) -> BoxStream<'static, Acquired> {
     let (locks, count) = (locks.clone(), ids.len());
-    let acquire = move |id| locks.lock(format!("order:{id}"), TTL).wait(wait).acquire();
+    let acquire = move |id| {
+        locks
+            .lock(format!("order:{id}"), TTL)
+            .wait(wait)
+            .acquire(OnDrop::Release)
+    };
     stream::iter(ids)
         .map(acquire)
         .buffer_unordered(count)
@@ -35,5 +40,5 @@ fn batch(locks: &LockManager, ids: Range<usize>, wait: Duration) -> BoxStream<'s
 }
 
 fn spawn_call(locks: &LockManager, key: &str, wait: Duration) -> JoinHandle<Acquired> {
-    tokio::spawn(locks.lock(key, TTL).wait(wait).acquire())
+    tokio::spawn(locks.lock(key, TTL).wait(wait).acquire(OnDrop::Release))
 }

@@ -11,7 +11,7 @@ mod script;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::events;
 use tests::history::History;
 use tests::managers::patient;
@@ -37,7 +37,12 @@ const FREE_WINDOW_INTERVAL_MS: u128 = 173;
 type Waiter = JoinHandle<Result<LockGuard, LockError>>;
 
 fn spawn_waiter(locks: &LockManager) -> Waiter {
-    tokio::spawn(locks.lock("order:1", TTL).wait(PATIENCE).acquire())
+    tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    )
 }
 
 /// Managers on one server, each behind a separate proxy.
@@ -76,7 +81,11 @@ impl<const N: usize> Processes<N> {
 
     /// Acquires the lock in the first process.
     async fn held(&self) -> LockGuard {
-        self.locks[0].lock("order:1", TTL).acquire().await.unwrap()
+        self.locks[0]
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap()
     }
 
     /// Spawns a waiter on the manager with index `process`, and waits until it has joined the
@@ -101,7 +110,7 @@ impl<const N: usize> Processes<N> {
     async fn receive_notifications(&self, process: usize) {
         let other = self.locks[process]
             .lock("another", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         release(other).await;
@@ -208,7 +217,10 @@ async fn process_hands_off_among_its_callers_during_its_turn() {
     let held = two.held().await;
     let mut callers = tokio::task::JoinSet::new();
     for process in [0, 1].repeat(CALLERS) {
-        let acquire = two.locks[process].lock("order:1", TTL).wait(TTL).acquire();
+        let acquire = two.locks[process]
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release);
         callers.spawn(async move { (process, acquire.await.unwrap()) });
     }
     two.queued(1).await;
@@ -280,7 +292,7 @@ async fn cancelled_or_timed_out_waiter_leaves_the_queue() {
     let short = two.locks[1]
         .lock("order:1", TTL)
         .wait(Duration::from_millis(50));
-    assert!(short.acquire().await.unwrap_err().is_busy());
+    assert!(short.acquire(OnDrop::Release).await.unwrap_err().is_busy());
     two.queued(0).await;
     release(held).await;
     two.wait_until_empty().await;
@@ -337,7 +349,7 @@ async fn client_that_does_not_queue_is_not_starved() {
                     let guard = locks
                         .lock("order:1", TTL)
                         .wait(PATIENCE)
-                        .acquire()
+                        .acquire(OnDrop::Release)
                         .await
                         .unwrap();
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -388,7 +400,10 @@ async fn waiter_is_notified_even_if_the_runtime_that_released_the_lock_stalls() 
     let [ours, others] = &processes.locks[..] else {
         unreachable!()
     };
-    let taken = ours.lock("order:1", TTL).wait(PATIENCE).acquire();
+    let taken = ours
+        .lock("order:1", TTL)
+        .wait(PATIENCE)
+        .acquire(OnDrop::Release);
     let held = tokio::task::spawn_blocking(|| {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -478,7 +493,11 @@ async fn waiter_waits_without_the_queue_if_acl_denies_it() {
         let url = server.url_with("svc", "pw");
         let one = patient().connect(&url).await.unwrap();
         let other = patient().connect(&url).await.unwrap();
-        let held = one.lock("order:1", TTL).acquire().await.unwrap();
+        let held = one
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let waiters = [spawn_waiter(&other), spawn_waiter(&other)];
         let is_warning = |event: &&events::Event| event.field("outcome") == "no_turns";
         eventually("the warning is logged", PATIENCE, async || {
@@ -530,7 +549,7 @@ async fn every_key_always_has_an_expiry() {
                     locks
                         .lock("order:1", TTL)
                         .wait(PATIENCE)
-                        .acquire()
+                        .acquire(OnDrop::Release)
                         .await
                         .unwrap(),
                 )
@@ -557,7 +576,12 @@ async fn multi_key_caller_acquires_busy_keys_when_they_are_left_free() {
         let locks = three.locks[n / 2].clone();
         loops.spawn(async move {
             loop {
-                let guard = locks.lock(key, TTL).wait(TTL).acquire().await.unwrap();
+                let guard = locks
+                    .lock(key, TTL)
+                    .wait(TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap();
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 guard.release().await;
             }
@@ -567,7 +591,7 @@ async fn multi_key_caller_acquires_busy_keys_when_they_are_left_free() {
         let is_contended = async || three.server.keys("queue:*").await.len() == 2;
         eventually("both keys have waiters", PATIENCE, is_contended).await;
         let both = three.locks[2].lock_all(["a", "b"], TTL).wait(TTL);
-        release(both.acquire().await.unwrap()).await;
+        release(both.acquire(OnDrop::Release).await.unwrap()).await;
     }
 }
 
@@ -611,7 +635,7 @@ async fn waiting_for_an_outside_clients_lock_does_not_slow_handoffs_of_another_l
         let refused = two.locks[holds % 2]
             .lock("shared", TTL)
             .wait(Duration::from_millis(15))
-            .acquire();
+            .acquire(OnDrop::Release);
         assert!(refused.await.unwrap_err().is_busy());
         holds += 1;
         let waiter = two.waiter(holds % 2).await;
@@ -638,7 +662,7 @@ async fn retained_key_is_not_handed_off() {
     let held = two.locks[0]
         .lock("order:1", TTL * 2)
         .hold_at_least(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let token = held.token().to_owned();
@@ -687,7 +711,7 @@ async fn processes_with_and_without_queue_permissions_exclude_each_other() {
             let guard = locks[process]
                 .lock("order:1", TTL)
                 .wait(TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             let section =
@@ -770,7 +794,10 @@ async fn unanswered_client_tracking_does_not_block_the_waiter() {
     );
     // The reply is never delivered. The test's time limit is shorter than both `wait` and the
     // connect timeout, so neither of them can unblock the waiter.
-    let acquire = one.locks[0].lock("order:1", TTL).wait(TTL * 20).acquire();
+    let acquire = one.locks[0]
+        .lock("order:1", TTL)
+        .wait(TTL * 20)
+        .acquire(OnDrop::Release);
     let result = tokio::time::timeout(PATIENCE * 9 / 10, acquire).await;
     let _guard = result
         .expect("the waiter continues without the reply to CLIENT TRACKING")
@@ -797,7 +824,12 @@ async fn first_waiter_joins_the_queue_despite_a_slow_client_tracking_reply() {
 #[tokio::test]
 async fn key_with_unbalanced_braces_has_a_wait_queue_on_a_single_server() {
     let two = Processes::<2>::patient().await;
-    let take = |process: usize| two.locks[process].lock("x}y", TTL).wait(PATIENCE).acquire();
+    let take = |process: usize| {
+        two.locks[process]
+            .lock("x}y", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release)
+    };
     let held = take(0).await.unwrap();
     let waiter = tokio::spawn(take(1));
     eventually("the waiter is queued", PATIENCE, async || {

@@ -18,7 +18,7 @@ mod wake_ups;
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, LockManagerBuilder};
+use lock_runtime::{LockError, LockGuard, LockManager, LockManagerBuilder, OnDrop};
 use tests::proxy::{Command, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -34,13 +34,17 @@ type Waiter = JoinHandle<Result<(LockGuard, Instant), LockError>>;
 fn spawn_waiter(locks: &LockManager, wait: Duration) -> Waiter {
     let locks = locks.clone();
     tokio::spawn(async move {
-        let guard = locks.lock("order:1", TTL).wait(wait).acquire().await?;
+        let guard = locks
+            .lock("order:1", TTL)
+            .wait(wait)
+            .acquire(OnDrop::Release)
+            .await?;
         Ok((guard, Instant::now()))
     })
 }
 
 async fn take(locks: &LockManager) -> Result<LockGuard, LockError> {
-    locks.lock("order:1", TTL).acquire().await
+    locks.lock("order:1", TTL).acquire(OnDrop::Release).await
 }
 
 /// Connects a manager through a proxy to a server on which another client holds the key.

@@ -33,6 +33,8 @@ async fn connect(url: &str) -> LockManager {
 /// A background release is sent within milliseconds, whatever the caller's runtime does next
 /// (guarantee 3).
 mod release_delivery {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// The manager's first connection is driven by a runtime that is not running. Releases and
@@ -50,7 +52,8 @@ mod release_delivery {
             }));
             stalled.block_on(job(&locks, n)).unwrap();
             // Another runtime in this process acquires the lock without `wait`.
-            let guard = observer.block_on(locks.lock(format!("job:{n}"), TTL).acquire());
+            let guard =
+                observer.block_on(locks.lock(format!("job:{n}"), TTL).acquire(OnDrop::Release));
             let outcome = observer.block_on(guard.expect("the lock was released").release());
             assert_eq!(outcome, ReleaseOutcome::Released);
             // The stalled runtime sends its own copy of the release with its next call. The key
@@ -95,7 +98,10 @@ mod release_delivery {
                 })
                 .await;
                 for n in 0..u32::try_from(workers).unwrap() {
-                    let guard = locks.lock(format!("job:{n}"), TTL).acquire().await;
+                    let guard = locks
+                        .lock(format!("job:{n}"), TTL)
+                        .acquire(OnDrop::Release)
+                        .await;
                     assert_eq!(guard.unwrap().release().await, ReleaseOutcome::Released);
                 }
             });
@@ -114,9 +120,13 @@ mod release_delivery {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = connect(&proxy.url()).await;
-        let several = locks.lock_all(["a", "b"], TTL).acquire().await.unwrap();
+        let several = locks
+            .lock_all(["a", "b"], TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let retained = locks.lock("c", TTL).hold_at_least(TTL / 2);
-        let retained = retained.acquire().await.unwrap();
+        let retained = retained.acquire(OnDrop::Release).await.unwrap();
         proxy.replies(Flow::Swallow);
         drop((several, retained));
         eventually("both locks are released", PATIENCE, async || {
@@ -221,6 +231,7 @@ mod panicking_connection {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use lock_runtime::OnDrop;
     use lock_runtime::redis::aio::{ConnectionLike, MultiplexedConnection};
     use lock_runtime::redis::{Cmd, Pipeline, RedisFuture, Value};
 
@@ -313,12 +324,16 @@ mod panicking_connection {
                 locks
                     .lock(format!("renewed:{n}"), ttl)
                     .renew()
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap(),
             );
         }
-        let dropped = locks.lock("dropped", TTL).acquire().await.unwrap();
+        let dropped = locks
+            .lock("dropped", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         panics_left.store(2, Ordering::SeqCst);
         drop(dropped);
         eventually("the key is deleted", PATIENCE, async || {
@@ -363,6 +378,7 @@ mod panicking_connection {
 mod without_descriptors {
     use std::fs::File;
 
+    use lock_runtime::OnDrop;
     use metrics_util::debugging::{DebugValue, DebuggingRecorder};
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -414,7 +430,11 @@ mod without_descriptors {
 
         let exhausted = Exhausted::begin();
         for _ in 0..3 {
-            let error = locks.lock("a", TTL).acquire().await.unwrap_err();
+            let error = locks
+                .lock("a", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err();
             assert!(
                 error.is_unavailable() && error.to_string().contains("os error 24"),
                 "{error}"
@@ -442,7 +462,7 @@ mod without_descriptors {
 
         // Once the background thread is running, releasing a dropped guard needs no new file
         // descriptor.
-        let guard = locks.lock("a", TTL).acquire().await.unwrap();
+        let guard = locks.lock("a", TTL).acquire(OnDrop::Release).await.unwrap();
         let exhausted = Exhausted::begin();
         drop(guard);
         locks.shutdown(PATIENCE).await.unwrap();
@@ -453,6 +473,8 @@ mod without_descriptors {
 
 /// Covers guarantee 3 (no orphaned locks).
 mod blocked_worker {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "order:<id>", ttl = "60s", release = background, manager = locks)]
@@ -472,7 +494,7 @@ mod blocked_worker {
         // Open this runtime's connection, and leave it idle.
         locks
             .lock("warm", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -489,7 +511,9 @@ mod blocked_worker {
             }
         });
         has_returned.recv().unwrap();
-        let other = tests::clock::timeout(PATIENCE, locks.lock("other", TTL).acquire()).await;
+        let other =
+            tests::clock::timeout(PATIENCE, locks.lock("other", TTL).acquire(OnDrop::Release))
+                .await;
         let _other = other.expect("the connection still works").unwrap();
         eventually("the key is deleted", PATIENCE, async || {
             !server.exists("lock:order:1").await
@@ -502,6 +526,7 @@ mod blocked_worker {
 
 /// A process reacquires a lock immediately after starting its background release (guarantee 3).
 mod immediate_reacquisition {
+    use lock_runtime::OnDrop;
     use tests::managers::behind_a_proxy;
     use tests::proxy::Flow;
 
@@ -520,11 +545,15 @@ mod immediate_reacquisition {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = connect(&proxy.url()).await;
-        let guard = locks.lock("job:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("job:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         proxy.take_commands();
         proxy.replies(Flow::Hold);
         drop(guard);
-        let again = tokio::spawn(locks.lock("job:1", TTL).acquire());
+        let again = tokio::spawn(locks.lock("job:1", TTL).acquire(OnDrop::Release));
         proxy.wait_for("SET").await;
         let mut sent = proxy.take_commands();
         // Ignore other connections: if the test's thread stalls briefly, the background thread
@@ -545,13 +574,18 @@ mod immediate_reacquisition {
     #[tokio::test]
     async fn acquire_returns_busy_promptly_if_the_release_fails() {
         let (_server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks.lock("job:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("job:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         proxy.every_where(
             is_release,
             Fault::error("OOM command not allowed when used memory > 'maxmemory'."),
         );
         drop(guard);
-        let again = tokio::time::timeout(PATIENCE, locks.lock("job:1", TTL).acquire()).await;
+        let again =
+            tokio::time::timeout(PATIENCE, locks.lock("job:1", TTL).acquire(OnDrop::Release)).await;
         let again = again.expect("the call returns long before the ttl has elapsed");
         assert!(again.as_ref().is_err_and(LockError::is_busy), "{again:?}");
     }
@@ -566,7 +600,7 @@ mod immediate_reacquisition {
             for is_dropped in [true, false] {
                 let taken = locks.lock("job:1", TTL);
                 let guard = if is_dropped {
-                    Some(taken.acquire().await.unwrap())
+                    Some(taken.acquire(OnDrop::Release).await.unwrap())
                 } else {
                     None
                 };
@@ -578,7 +612,7 @@ mod immediate_reacquisition {
                     Some(guard) => drop(guard),
                     None => job(&locks, 1).await.unwrap(),
                 }
-                let again = locks.lock("job:1", TTL).acquire().await;
+                let again = locks.lock("job:1", TTL).acquire(OnDrop::Release).await;
                 let again = again
                     .unwrap_or_else(|error| panic!("{fault:?}, dropped: {is_dropped}: {error}"));
                 assert_eq!(again.release().await, ReleaseOutcome::Released);

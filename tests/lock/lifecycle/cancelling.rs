@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::redis::aio::{ConnectionLike, MultiplexedConnection};
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis, redis_lock};
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
@@ -17,7 +17,7 @@ const TTL: Duration = Duration::from_secs(30);
 
 /// Asserts that the next call in this process acquires the lock without `wait`.
 async fn assert_next_call_acquires(locks: &LockManager, context: &str) {
-    match locks.lock("order:1", TTL).acquire().await {
+    match locks.lock("order:1", TTL).acquire(OnDrop::Release).await {
         Ok(guard) => assert_eq!(guard.release().await, ReleaseOutcome::Released, "{context}"),
         Err(error) => panic!("{context}: {error}"),
     }
@@ -154,7 +154,7 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
     proxy.black_hole_existing();
     for _ in 0..attempts {
         assert!(
-            drop_after(locks.lock_all(all(keys), TTL).acquire(), 1)
+            drop_after(locks.lock_all(all(keys), TTL).acquire(OnDrop::Release), 1)
                 .await
                 .is_pending()
         );
@@ -162,7 +162,7 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
     drop(proxy.take_commands());
     locks
         .lock_all(all(keys), TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -179,6 +179,8 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
 
 /// Covers guarantee 3 (no orphaned locks).
 mod unknown_outcome {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// Lets a delayed acquire request reach Redis only after the first cleanup has found no key.
@@ -213,7 +215,11 @@ mod unknown_outcome {
         // call fails.
         let full = Fault::error("OOM command not allowed when used memory > 'maxmemory'.");
         proxy.next_where(|command| command.is_script_on("lock:order:1"), full);
-        let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(error.is_unavailable(), "{error}");
         proxy.cut_clients();
         assert_late_request_is_cleaned_up(&server, &proxy).await;
@@ -225,7 +231,7 @@ mod unknown_outcome {
         let (server, proxy, locks) = patient_behind_a_proxy().await;
         proxy.next("SET", Fault::HoldRequest);
         tokio::select! {
-            _ = locks.lock("order:1", TTL).acquire() => panic!("the call returned although the proxy holds its request"),
+            _ = locks.lock("order:1", TTL).acquire(OnDrop::Release) => panic!("the call returned although the proxy holds its request"),
             _ = proxy.wait_for("SET") => {}
         }
         proxy.cut_clients();
@@ -240,7 +246,11 @@ mod unknown_outcome {
             "SET",
             Fault::ReplaceReply(b"-upstream failure\r\n".to_vec()),
         );
-        let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(
             error.is_unavailable() && error.to_string().contains("upstream failure"),
             "{error}"
@@ -257,7 +267,7 @@ mod unknown_outcome {
     async fn cleanup_after_a_retry_does_not_delete_the_held_lock() {
         let (server, proxy, locks) = patient_behind_a_proxy().await;
         proxy.next("SET", Fault::HoldRequest);
-        let call = tokio::spawn(locks.lock("order:1", TTL).acquire());
+        let call = tokio::spawn(locks.lock("order:1", TTL).acquire(OnDrop::Release));
         proxy.wait_for("SET").await;
         proxy.cut_clients();
         let guard = call
@@ -305,6 +315,8 @@ async fn late_request_is_cleaned_up_after_retention_ends() {
 
 /// Covers guarantee 3 (no orphaned locks).
 mod release_in_background {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// The release is queued on the connection before the call returns, so the next call's request
@@ -318,7 +330,7 @@ mod release_in_background {
             in_background(&locks, 1).await.unwrap();
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .release()
@@ -370,6 +382,8 @@ mod release_in_background {
 
 /// A clean shutdown leaves no keys, and the keys of a killed process expire (guarantee 3).
 mod process_exit {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     const URL: &str = "LOCK_RUNTIME_TEST_ENDING";
@@ -387,7 +401,7 @@ mod process_exit {
             guards.push(
                 locks
                     .lock(format!("n:{n}"), Duration::from_secs(2))
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap(),
             );
@@ -433,7 +447,7 @@ mod process_exit {
         let guard = locks
             .lock("n:999", TTL)
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         drop(guard);
@@ -447,6 +461,8 @@ mod process_exit {
 /// The first waiter in the queue is cancelled while its acquire request is in flight (guarantees 4
 /// and 10).
 mod cancelled_queue_head {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[tokio::test]
@@ -461,7 +477,7 @@ mod cancelled_queue_head {
                 locks
                     .lock("order:1", TTL)
                     .wait(Duration::from_secs(30))
-                    .acquire(),
+                    .acquire(OnDrop::Release),
             )
         };
         let head = waiting();
@@ -495,6 +511,8 @@ mod cancelled_queue_head {
 /// A user-supplied connection that switches sockets between requests, like the `ConnectionManager`
 /// of `redis` (guarantee 3).
 mod reconnecting_user_connection {
+    use lock_runtime::OnDrop;
+
     use super::*;
     use std::sync::{Arc, Mutex};
 
@@ -541,14 +559,18 @@ mod reconnecting_user_connection {
             .response_timeout(Duration::from_secs(3))
             .build_on(connection.clone());
         // Make the server cache the scripts.
-        let first = locks.lock("order:2", TTL).acquire().await.unwrap();
+        let first = locks
+            .lock("order:2", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(first.release().await, ReleaseOutcome::Released);
         let monitor = Monitor::attach(&server);
         proxy.next_where(
             |command| command.is_script_on("lock:order:1"),
             Fault::HoldRequest,
         );
-        let call = tokio::spawn(locks.lock("order:1", TTL).acquire());
+        let call = tokio::spawn(locks.lock("order:1", TTL).acquire(OnDrop::Release));
         proxy
             .wait_for_where(|command| command.is_script_on("lock:order:1"))
             .await;

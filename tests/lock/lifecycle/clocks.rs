@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockErrorKind, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::clock::timeout;
 use tests::managers::patient;
 use tests::server::RedisServer;
@@ -18,8 +18,18 @@ async fn setting_the_server_clock_back_preserves_leases_and_hand_offs() {
     let server = RedisServer::start_aof_with_clock().await;
     let ours = patient().connect(&server.url()).await.unwrap();
     let theirs = patient().connect(&server.url()).await.unwrap();
-    let guard = ours.lock("order:1", TTL).renew().acquire().await.unwrap();
-    let waiter = tokio::spawn(theirs.lock("order:1", TTL).wait(PATIENCE).acquire());
+    let guard = ours
+        .lock("order:1", TTL)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let waiter = tokio::spawn(
+        theirs
+            .lock("order:1", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    );
     eventually("the waiter is queued", PATIENCE, async || {
         server.exists("queue:{lock:order:1}").await
     })
@@ -38,7 +48,7 @@ async fn setting_the_server_clock_back_preserves_leases_and_hand_offs() {
     );
     assert_eq!(
         ours.lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .kind(),
@@ -54,12 +64,17 @@ async fn setting_the_server_clock_forward_expires_leases_and_notifies_holders() 
     let server = RedisServer::start_aof_with_clock().await;
     server.set_clock(|_| HOUR);
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks.lock("order:1", TTL).renew().acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     server.set_clock(|_| Duration::ZERO);
     let next = locks
         .lock("order:1", TTL)
         .wait(PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert!(

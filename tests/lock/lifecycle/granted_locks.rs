@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
@@ -18,7 +18,7 @@ async fn assert_background_work_succeeds(locks: &LockManager) {
     let guard = locks
         .lock("renewed", RENEWED_TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     // Poll in a loop instead of with `eventually`, whose timer thread does not survive a fork.
@@ -28,7 +28,12 @@ async fn assert_background_work_succeeds(locks: &LockManager) {
         assert!(!remaining.is_zero(), "the lease was not renewed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let reader = locks.lock("read", TTL).shared().acquire().await.unwrap();
+    let reader = locks
+        .lock("read", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     // Drop the guards on a thread without a tokio runtime, so that the manager's background thread
     // has to release them.
     std::thread::spawn(|| drop((guard, reader))).join().unwrap();
@@ -110,7 +115,11 @@ async fn no_lock_is_granted_while_scripts_are_forbidden() {
             .call::<()>(&[&["ACL", "SETUSER", "default"], rules].concat())
             .await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(
             error.is_unavailable() && error.to_string().contains("EVAL and EVALSHA"),
             "{error}"
@@ -123,7 +132,7 @@ async fn no_lock_is_granted_while_scripts_are_forbidden() {
         assert_eq!(
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .release()
@@ -140,7 +149,11 @@ async fn release_denied_by_acl_is_logged_immediately_and_later_acquisitions_fail
     }
     let events = events::global();
     let (server, _proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     server
         .call::<()>(&["ACL", "SETUSER", "default", "-@scripting"])
         .await;
@@ -152,7 +165,7 @@ async fn release_denied_by_acl_is_logged_immediately_and_later_acquisitions_fail
     assert!(
         locks
             .lock("order:2", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_unavailable()
@@ -214,7 +227,11 @@ async fn lock_is_renewed_and_released_after_a_fork() {
             builder.enable_all().build().unwrap()
         };
         let plain_call = async || {
-            let guard = locks.lock("plain", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("plain", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             guard.release().await;
         };
         // The child inherits whatever this thread remembers of its process.
@@ -251,7 +268,7 @@ async fn forked_child_does_not_write_to_the_socket_of_its_parents_workers() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let locks = runtime.block_on(patient().connect(&url)).unwrap();
         let plain_call = async || {
-            let guard = locks.lock("plain", TTL).acquire().await?;
+            let guard = locks.lock("plain", TTL).acquire(OnDrop::Release).await?;
             Ok::<_, lock_runtime::LockError>(guard.release().await)
         };
         runtime.block_on(plain_call()).unwrap();

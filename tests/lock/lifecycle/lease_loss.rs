@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind, redis_lock,
+    LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis_lock,
 };
 use tests::events::{self, Event};
 use tests::managers::{behind_a_proxy, both, patient, patient_behind_a_proxy};
@@ -42,9 +42,9 @@ struct Observations {
     dropped: Arc<AtomicBool>,
 }
 
-struct OnDrop(Arc<AtomicBool>);
+struct SetsOnDrop(Arc<AtomicBool>);
 
-impl Drop for OnDrop {
+impl Drop for SetsOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -59,7 +59,7 @@ async fn run_until_cancelled(
     observed: Observations,
     began: mpsc::UnboundedSender<String>,
 ) -> Result<(), AppError> {
-    let _on_drop = OnDrop(observed.dropped);
+    let _on_drop = SetsOnDrop(observed.dropped);
     began.send(lock.token().to_owned()).ok();
     let mut steps = tokio::time::interval(Duration::from_millis(1));
     std::future::poll_fn(|cx| {
@@ -107,7 +107,7 @@ async fn on_lost_cancel_stops_polling_the_body_at_the_local_deadline() {
         let next = locks
             .lock("order:1", Duration::from_secs(30))
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(next.release().await, ReleaseOutcome::Released);
@@ -221,7 +221,11 @@ mod detection {
     #[tokio::test]
     async fn awaiting_lease_loss_detects_a_deleted_key_without_polling() {
         let (server, proxy, locks) = patient_behind_a_proxy().await;
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         drop(proxy.take_commands());
         let mut lost = Box::pin(guard.lost());
         wait_for_key_check(&proxy, &mut lost).await;
@@ -255,7 +259,11 @@ mod detection {
     #[tokio::test]
     async fn deletion_is_detected_after_a_reconnect() {
         let (server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let mut lost = Box::pin(guard.lost());
         wait_for_key_check(&proxy, &mut lost).await;
         assert!(
@@ -278,7 +286,7 @@ mod detection {
         let locks = patient().connect(&server.url()).await.unwrap();
         let guard = locks
             .lock("order:1", Duration::from_secs(3))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         server.kill().await;
@@ -305,7 +313,7 @@ mod detection {
             .unwrap();
         let guard = locks
             .lock("order:1", Duration::from_secs(3))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let deadline = std::time::Instant::now() + guard.remaining();
@@ -367,7 +375,11 @@ async fn acquisition_confirmed_after_its_ttl_fails_and_leaves_no_key() {
     // The test makes the key outlast its lease, so that only the cleanup can delete it.
     let monitor = Monitor::attach(&server);
     proxy.next("SET", Fault::HoldReply);
-    let call = tokio::spawn(locks.lock("order:1", Duration::from_millis(300)).acquire());
+    let call = tokio::spawn(
+        locks
+            .lock("order:1", Duration::from_millis(300))
+            .acquire(OnDrop::Release),
+    );
     let request = monitor.wait_for(|command| command.is("SET")).await;
     let is_absent = async || !server.exists("lock:order:1").await;
     eventually("the lease expires", PATIENCE, is_absent).await;
@@ -391,7 +403,7 @@ async fn acquisition_confirmed_after_its_ttl_fails_and_leaves_no_key() {
         );
         let error = locks
             .lock("order:1", Duration::from_millis(300))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         let Some(cause) = error.store_error() else {
@@ -400,7 +412,7 @@ async fn acquisition_confirmed_after_its_ttl_fails_and_leaves_no_key() {
         assert_eq!(cause.kind(), StoreErrorKind::TooLate, "{error}");
         let next = locks
             .lock("order:1", Duration::from_secs(30))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await;
         let next = next.expect("an abandoned token does not block the next call");
         assert_eq!(next.release().await, ReleaseOutcome::Released);
@@ -422,7 +434,7 @@ async fn reader_awaiting_lease_loss_limits_how_often_it_checks_the_key() {
         let guard = watching
             .lock("report", TTL)
             .shared()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         watchers.push(tokio::spawn(async move { guard.lost().await }));
@@ -434,7 +446,7 @@ async fn reader_awaiting_lease_loss_limits_how_often_it_checks_the_key() {
         others
             .lock("report", TTL)
             .shared()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -505,7 +517,7 @@ mod foreign_value {
             };
             let guard = locks
                 .lock_all([key, other], Duration::from_secs(60))
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             overwrite(&server, &format!("lock:{key}"), &beginning).await;
@@ -539,7 +551,7 @@ mod foreign_value {
         let locks = connect_through(&proxy).await;
         let guard = locks
             .lock("order:1", Duration::from_secs(60))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         overwrite(&server, "lock:order:1", "é").await;
@@ -563,7 +575,7 @@ mod foreign_value {
         let locks = builder.connect(&proxy.url()).await.unwrap();
         let guard = locks
             .lock("order:1", Duration::from_secs(60))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(
@@ -597,7 +609,11 @@ mod foreign_value {
         let locks = LockManager::builder()
             .owner("上".repeat(200))
             .build_in_memory();
-        let take = || locks.lock("foreign:d", Duration::from_secs(1)).acquire();
+        let take = || {
+            locks
+                .lock("foreign:d", Duration::from_secs(1))
+                .acquire(OnDrop::Release)
+        };
         let stale = take().await.unwrap();
         tokio::time::sleep(Duration::from_secs(2)).await;
         let next = take().await.unwrap();
@@ -660,7 +676,7 @@ mod paused_process {
         let locks = patient().connect(&server.url()).await.unwrap();
         let next = locks
             .lock("order:1", Duration::from_secs(60))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         child.resume();
@@ -723,8 +739,17 @@ mod local_waiters {
     ) {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
-        let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let waiter = tokio::spawn(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        );
         tokio::task::yield_now().await;
         detect_loss(&guard, &server).await;
         assert!(guard.is_lost());
@@ -790,7 +815,7 @@ mod logging {
         let guard = locks
             .lock("once:renewed", ttl)
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         tokio::join!(guard.lost(), async {
@@ -802,7 +827,7 @@ mod logging {
         let later = locks
             .lock("once:later", ttl)
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         monitor

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::managers::{both, patient, patient_behind_a_proxy};
 use tests::poll::count_polls;
 use tests::quorum::QuorumSet;
@@ -121,8 +121,16 @@ async fn check(backend: &str, paths: Vec<Path<'_>>, starving: &mut Vec<String>) 
 /// Checks the paths that need no I/O in any backend, and shuts the manager down.
 async fn check_shortcuts(backend: &str, locks: &LockManager, starving: &mut Vec<String>) {
     let long = TTL * 20;
-    let held = locks.lock("held", long).acquire().await.unwrap();
-    let lost = locks.lock("lost", long).acquire().await.unwrap();
+    let held = locks
+        .lock("held", long)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let lost = locks
+        .lock("lost", long)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(locks.remove("lost", lost.token()).await.unwrap());
     let busy = || locks.lock("held", TTL);
     let block = || async { Ok::<_, LockError>(()) };
@@ -133,12 +141,10 @@ async fn check_shortcuts(backend: &str, locks: &LockManager, starving: &mut Vec<
         "or_else" => !has_run(locks).await,
         "if = false" => locked_if(locks, false).await.is_ok(),
         "an invalid key" => locked(locks, "").await.is_err(),
-        "acquire" => busy().acquire().await.is_err(),
-        "awaiting a request" => busy().await.is_err(),
-        "try_acquire" => busy().try_acquire().await.unwrap().is_none(),
-        "a reader" => busy().shared().await.is_err(),
-        "several keys" => locks.lock_all(["held", "other"], TTL).await.is_err(),
-        "an invalid option" => busy().hold_after_ok(TTL).await.is_err(),
+        "acquire" => busy().acquire(OnDrop::Release).await.is_err(),
+        "a reader" => busy().shared().acquire(OnDrop::Release).await.is_err(),
+        "several keys" => locks.lock_all(["held", "other"], TTL).acquire(OnDrop::Release).await.is_err(),
+        "an invalid option" => busy().hold_after_ok(TTL).acquire(OnDrop::Release).await.is_err(),
         "run" => busy().run(block()).await.is_err(),
         "run_with_lease" => busy().run_with_lease(async |_| ()).await.is_err(),
         "run_with_lease with an invalid option" =>
@@ -163,7 +169,7 @@ async fn check_shortcuts(backend: &str, locks: &LockManager, starving: &mut Vec<
     let paths = paths! {
         "shutdown" => locks.shutdown(TTL).await.is_ok(),
         "a call after shutdown" => locked(locks, "free").await.is_err(),
-        "a waiter after shutdown" => locks.lock("free", TTL).wait(TTL).await.is_err(),
+        "a waiter after shutdown" => locks.lock("free", TTL).wait(TTL).acquire(OnDrop::Release).await.is_err(),
     };
     check(backend, paths, starving).await;
 }
@@ -182,17 +188,21 @@ async fn no_call_starves_other_work() {
     let mut starving = Vec::new();
 
     let memory = LockManager::in_memory();
-    let guard = memory.lock("guard", TTL * 20).acquire().await.unwrap();
+    let guard = memory
+        .lock("guard", TTL * 20)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let keys = AtomicUsize::new(0);
     let new_key = || keys.fetch_add(1, Ordering::Relaxed).to_string();
     let successes = paths! {
         "a free function" => locked(&memory, &new_key()).await.is_ok(),
         "a free function with release = background" =>
             released_in_background(&memory, &new_key()).await.is_ok(),
-        "a dropped guard" => memory.lock(new_key(), TTL).await.is_ok(),
-        "a waiter" => memory.lock(new_key(), TTL).wait(TTL).await.is_ok(),
+        "a dropped guard" => memory.lock(new_key(), TTL).acquire(OnDrop::Release).await.is_ok(),
+        "a waiter" => memory.lock(new_key(), TTL).wait(TTL).acquire(OnDrop::Release).await.is_ok(),
         "a waiter for several keys" =>
-            memory.lock_all([new_key(), new_key()], TTL).wait(TTL).await.is_ok(),
+            memory.lock_all([new_key(), new_key()], TTL).wait(TTL).acquire(OnDrop::Release).await.is_ok(),
         "a call with a nested one" => nesting(&memory, &new_key()).await.is_ok(),
         "extend" => guard.extend(TTL).await.is_ok(),
         "inspect" => memory.inspect("guard").await.is_ok(),
@@ -273,7 +283,7 @@ async fn retry_loops_lose_no_update_on_two_workers() {
 #[tokio::test]
 async fn success_without_io_takes_one_poll_and_a_failure_takes_two() {
     let locks = LockManager::in_memory();
-    let (guard, polls) = count_polls(locks.lock("held", TTL).acquire()).await;
+    let (guard, polls) = count_polls(locks.lock("held", TTL).acquire(OnDrop::Release)).await;
     assert_eq!((guard.is_ok(), polls), (true, 1));
     for (key, expected) in [("free", (true, 1)), ("held", (false, 2))] {
         let (result, polls) = count_polls(locked(&locks, key)).await;
@@ -285,7 +295,11 @@ async fn success_without_io_takes_one_poll_and_a_failure_takes_two() {
 #[tokio::test]
 async fn loss_is_reported_before_other_work_can_proceed() {
     let locks = LockManager::in_memory();
-    let guard = locks.lock("held", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("held", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(locks.remove("held", guard.token()).await.unwrap());
     while coop::has_budget_remaining() {
         coop::consume_budget().await;
@@ -310,7 +324,11 @@ impl Wake for WakeFlag {
 #[tokio::test]
 async fn calls_finish_while_their_executor_blocks_the_runtime() {
     let locks = LockManager::in_memory();
-    let _held = locks.lock("held", TTL).acquire().await.unwrap();
+    let _held = locks
+        .lock("held", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let is_woken = Arc::new(WakeFlag::default());
     let waker = Waker::from(Arc::clone(&is_woken));
     for key in ["free", "held"].repeat(200) {
@@ -345,8 +363,8 @@ async fn in_memory_calls_whose_bodies_never_suspend_are_never_busy() {
     let paths = paths! {
         "a function" => locked(&locks, "order:1").await.is_ok(),
         "release = background" => released_in_background(&locks, "order:1").await.is_ok(),
-        "a dropped guard" => locks.lock("order:1", TTL).await.is_ok(),
-        "several keys" => locks.lock_all(["order:1", "order:2"], TTL).await.is_ok(),
+        "a dropped guard" => locks.lock("order:1", TTL).acquire(OnDrop::Release).await.is_ok(),
+        "several keys" => locks.lock_all(["order:1", "order:2"], TTL).acquire(OnDrop::Release).await.is_ok(),
         "nested calls" => nesting(&locks, "order:1").await.is_ok(),
     };
     for (_, call) in paths {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::server::RedisServer;
@@ -27,7 +27,11 @@ async fn start() -> (RedisServer, Proxy, LockManager) {
 }
 
 async fn acquire_order(locks: &LockManager) -> LockGuard {
-    locks.lock("order:1", TTL).acquire().await.unwrap()
+    locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
 }
 
 /// Returns the command that should release a lock on this server.
@@ -143,7 +147,12 @@ async fn resent_release_reports_no_loss_if_a_reader_has_acquired_the_key() {
             !server.exists(KEY).await
         })
         .await;
-        let reader = other_process.lock("order:1", TTL).shared().await.unwrap();
+        let reader = other_process
+            .lock("order:1", TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         proxy.cut();
         reader
     };

@@ -4,7 +4,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events;
 use tests::managers::{behind_a_proxy, both, patient};
 use tests::poll::{count_polls, drop_after};
@@ -59,7 +59,7 @@ async fn hang(locks: &LockManager, id: u64) -> Result<(), AppError> {
 async fn take(locks: &LockManager) -> LockGuard {
     locks
         .lock("order:1", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("the lock is free")
 }
@@ -239,7 +239,11 @@ async fn dropping_a_guard_does_not_block() {
     let (server, [locks, _]) = both().await;
     let guards = [
         take(&locks).await,
-        locks.lock("order:2", TTL).acquire().await.unwrap(),
+        locks
+            .lock("order:2", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
     ];
     server.pause();
     let dropped = Instant::now();
@@ -262,7 +266,7 @@ async fn ten_thousand_dropped_guards_are_all_released() {
         guards.push(
             locks
                 .lock(format!("order:{n}"), TTL * 10)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap(),
         );
@@ -315,7 +319,7 @@ async fn retried_release_that_finds_readers_reports_unknown() {
     let _reader = readers
         .lock("order:1", TTL)
         .shared()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(releasing.await.unwrap(), ReleaseOutcome::Unknown);
@@ -347,7 +351,11 @@ async fn dropped_guard_logs_the_release_outcome() {
         ("expired", ["DEL", "lock:expired"]),
         ("released", ["SCRIPT", "FLUSH"]),
     ] {
-        let guard = locks.lock(outcome, TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock(outcome, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         server.call::<()>(&command).await;
         drop(guard);
         let key_events = events.for_key(outcome);

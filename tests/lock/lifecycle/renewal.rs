@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events::{self, Recorder};
 use tests::managers::{behind_a_proxy, both, patient, patient_behind_a_proxy};
 use tests::process::{one_at_a_time, ran_in_separate_process};
@@ -17,7 +17,7 @@ async fn renewed(locks: &LockManager, key: &str, ttl_ms: u64) -> LockGuard {
     locks
         .lock(key, Duration::from_millis(ttl_ms))
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("the lock is free")
 }
@@ -108,7 +108,7 @@ async fn in_memory_lease_is_renewed_while_the_tokio_clock_is_paused() {
     assert!(
         locks
             .lock("order:1", Duration::from_secs(1))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
@@ -360,6 +360,8 @@ async fn ten_thousand_live_leases_are_all_renewed() {
 
 /// Covers guarantee 5 (bounded time and memory).
 mod max_hold {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "report:<id>", ttl = "3s", renew, max_hold = "4s", manager = locks, lease = lock)]
@@ -385,7 +387,7 @@ mod max_hold {
             .lock("report:1", Duration::from_secs(30))
             .wait(Duration::from_secs(20));
         tokio::task::yield_now().await;
-        let guard = next.acquire().await.unwrap();
+        let guard = next.acquire(OnDrop::Release).await.unwrap();
         // The lock expires at most one ttl after `max_hold`, plus a margin for a busy machine.
         assert!(
             (3_990..12_000).contains(&began.elapsed().as_millis()),
@@ -411,7 +413,10 @@ mod max_hold {
             let guard = locks
                 .lock("report:1", Duration::from_secs(30))
                 .wait(Duration::from_secs(10));
-            (guard.acquire().await.unwrap(), began.elapsed())
+            (
+                guard.acquire(OnDrop::Release).await.unwrap(),
+                began.elapsed(),
+            )
         });
         hung.unwrap();
         assert!((3_990..7_200).contains(&next.1.as_millis()), "{:?}", next.1);
@@ -440,6 +445,8 @@ async fn late_renewal_does_not_recreate_a_released_key() {
 /// Renewing some leases, or waiting for their replies, must not delay the renewal of other leases
 /// (guarantee 1).
 mod many_leases {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// 300 bodies end while their renewals are in flight, and their keys are retained. That takes
@@ -458,7 +465,7 @@ mod many_leases {
                 .lock(format!("held:{n}"), ttl)
                 .renew()
                 .hold_at_least(hold);
-            retained.push(lock.acquire().await.unwrap());
+            retained.push(lock.acquire(OnDrop::Release).await.unwrap());
         }
         let other = renewed(&locks, "other", 3_000).await;
         proxy.replies(Flow::Delay(Duration::from_millis(60)));
@@ -497,7 +504,7 @@ mod many_leases {
                     let lock = locks
                         .lock(format!("short:{task}:{n}"), Duration::from_millis(150))
                         .renew();
-                    if let Ok(guard) = lock.acquire().await {
+                    if let Ok(guard) = lock.acquire(OnDrop::Release).await {
                         tokio::time::sleep(Duration::from_millis(80)).await;
                         drop(guard);
                     }
@@ -569,6 +576,8 @@ mod many_leases {
 
 /// Covers guarantee 5 (bounded time and memory).
 mod very_short_ttl {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// Even with a ttl of 10 to 30 ms, the manager sends only about three renewals per ttl. A busy
@@ -585,7 +594,12 @@ mod very_short_ttl {
                 PATIENCE,
                 async || {
                     let ttl = Duration::from_millis(ttl);
-                    guard = locks.lock("order:1", ttl).renew().acquire().await.ok();
+                    guard = locks
+                        .lock("order:1", ttl)
+                        .renew()
+                        .acquire(OnDrop::Release)
+                        .await
+                        .ok();
                     guard.is_some()
                 },
             )
@@ -612,6 +626,8 @@ mod very_short_ttl {
 /// All renewals of a manager share one connection. If it dies while a long lease is being renewed,
 /// short leases must not wait for that renewal's timeout (guarantee 1).
 mod dead_connection {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[tokio::test]
@@ -625,13 +641,13 @@ mod dead_connection {
         let long = locks
             .lock("long", Duration::from_secs(9))
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let short = locks
             .lock("short", Duration::from_secs(3))
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         // Existing connections stop delivering replies when the long lease is first renewed.
@@ -668,7 +684,7 @@ async fn extended_in_memory_lock_outlives_its_original_ttl() {
     let locks = LockManager::in_memory();
     let guard = locks
         .lock("order:1", Duration::from_secs(1))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     guard.extend(Duration::from_secs(10)).await.unwrap();
@@ -676,7 +692,7 @@ async fn extended_in_memory_lock_outlives_its_original_ttl() {
     assert!(
         locks
             .lock("order:1", Duration::from_secs(1))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()

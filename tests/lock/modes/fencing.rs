@@ -1,6 +1,6 @@
 //! Fencing tokens: a number that increases with each acquisition (guarantee 15).
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
 use tests::{PATIENCE, eventually};
@@ -90,7 +90,7 @@ async fn fenced_option_is_rejected_for_shared_and_multi_key_locks() {
             backend.locks.lock("a", TTL).shared(),
             backend.locks.lock_all(["a", "b"], TTL),
         ] {
-            let error = request.fenced().acquire().await.unwrap_err();
+            let error = request.fenced().acquire(OnDrop::Release).await.unwrap_err();
             assert!(error.kind() == LockErrorKind::InvalidOption, "{error}");
         }
     }
@@ -124,7 +124,7 @@ async fn nested_fenced_call_requires_a_fenced_outer_call() {
 async fn fenced_acquire_fails_on_a_corrupt_counter_but_survives_a_lost_reply() {
     let (server, proxy, locks, _) = behind_a_proxy().await;
     let _: i64 = server.call(&["RPUSH", "fence:{lock:x}", "a list"]).await;
-    let fenced = async || locks.lock("x", TTL).fenced().acquire().await;
+    let fenced = async || locks.lock("x", TTL).fenced().acquire(OnDrop::Release).await;
     assert!(fenced().await.unwrap_err().is_unavailable());
     eventually("the lock key is deleted", PATIENCE, async || {
         !server.exists("lock:x").await

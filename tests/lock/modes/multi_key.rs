@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{KeyFault, LockError, LockErrorKind, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{
+    KeyFault, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
+};
 use tests::monitor::Monitor;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
@@ -135,7 +137,7 @@ async fn opposite_key_orders_do_not_deadlock() {
                         let guard = locks
                             .lock_all(keys, TTL)
                             .wait(PATIENCE)
-                            .acquire()
+                            .acquire(OnDrop::Release)
                             .await
                             .unwrap();
                         assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0);
@@ -160,7 +162,7 @@ async fn call_is_limited_to_1000_distinct_keys() {
         let guard = backend
             .locks
             .lock_all(&keys[..1_000], TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(guard.keys().len(), 1_000);
@@ -168,7 +170,7 @@ async fn call_is_limited_to_1000_distinct_keys() {
         let error = backend
             .locks
             .lock_all(&keys, TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         assert!(error.to_string().contains("more than 1000 keys"), "{error}");
@@ -202,7 +204,7 @@ async fn all_keys_are_renewed_and_extended_together() {
             .locks
             .lock_all(["a", "b"], Duration::from_secs(3))
             .renew();
-        let guard = request.acquire().await.unwrap();
+        let guard = request.acquire(OnDrop::Release).await.unwrap();
         tokio::time::sleep(Duration::from_millis(3_500)).await;
         assert!(!guard.is_lost());
         guard.extend(Duration::from_secs(60)).await.unwrap();

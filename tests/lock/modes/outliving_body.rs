@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::PATIENCE;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -162,7 +162,11 @@ async fn assert_callers_can_leave(levels: [Level; 3]) {
             let is_free = lock_exclusive(&locks, "order").await.is_ok();
             assert_eq!(is_free, !stays, "{ending:?}: {case:?}");
         }
-        let next = locks.lock("order", TTL).wait(RETENTION).await;
+        let next = locks
+            .lock("order", TTL)
+            .wait(RETENTION)
+            .acquire(OnDrop::Release)
+            .await;
         assert!(next.is_ok(), "still renewed after {ending:?}: {case:?}");
     }
 }
@@ -205,10 +209,19 @@ async fn renewal_of_a_dropped_middle_call_continues_on_redis() {
         _ = started => {}
     }
     let next = || other_process.lock("order", TTL);
-    let beside = next().wait(Duration::from_secs(4)).await;
+    let beside = next()
+        .wait(Duration::from_secs(4))
+        .acquire(OnDrop::Release)
+        .await;
     assert!(beside.unwrap_err().is_busy());
     finish.send(Ok(())).unwrap();
-    next().wait(PATIENCE).await.unwrap().release().await;
+    next()
+        .wait(PATIENCE)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .release()
+        .await;
 }
 
 /// The waiting call must find the body that is still running, whichever one was polled last.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, OptionFault, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, OptionFault, ReleaseOutcome, redis_lock};
 use tests::events;
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
@@ -56,7 +56,7 @@ async fn hold_at_least_retains_the_key_after_success_or_panic() {
                 .other_process
                 .lock("job", TTL)
                 .wait(PATIENCE)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             let age = began.elapsed();
@@ -116,7 +116,7 @@ async fn hold_after_ok_retains_the_key_only_if_the_body_returns_ok() {
             .other_process
             .lock("req:1", TTL)
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         // The key expires after the retention period, not after the whole ttl.
@@ -208,7 +208,7 @@ async fn retaining_a_deleted_key_logs_the_loss() {
         .locks
         .lock("held-lost", TTL)
         .hold_at_least(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     server.del("lock:held-lost").await;
@@ -232,7 +232,7 @@ async fn hold_at_least_longer_than_the_ttl_is_rejected() {
             .locks
             .lock("x", TTL)
             .hold_at_least(TTL * 2)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         let Some(fault) = error.option_fault() else {
@@ -250,7 +250,7 @@ async fn retained_key_survives_shutdown() {
         .locks
         .lock("kept", TTL)
         .hold_at_least(Duration::from_secs(20))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     drop(guard);
@@ -267,7 +267,7 @@ async fn retried_acquisition_still_retains_the_key() {
     let guard = locks
         .lock("job", TTL)
         .hold_at_least(Duration::from_secs(20))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -287,7 +287,7 @@ async fn delayed_renewal_does_not_extend_the_retention() {
     let request = locks.lock("job", Duration::from_secs(9)).renew();
     let guard = request
         .hold_at_least(Duration::from_secs(4))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let began = Instant::now();
@@ -330,6 +330,7 @@ async fn retention_period_of_a_nested_call_applies_to_the_outer_lease() {
 /// of a running body.
 mod late_requests {
     use super::*;
+    use lock_runtime::OnDrop;
     use tests::proxy::Command;
     use tokio::runtime::Builder;
 
@@ -367,7 +368,7 @@ mod late_requests {
         let other = locks
             .lock("another", Duration::from_millis(2_700))
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await?;
         proxy
             .wait_for_where(|command| command.is_script_on("lock:another"))
@@ -465,7 +466,7 @@ mod late_requests {
         let guard = locks
             .lock("order:1", TTL)
             .hold_at_least(retention)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         proxy.next_where(is_extension_to("60000"), Fault::HoldRequest);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::managers::patient;
 use tests::monitor::Monitor;
 use tests::process::one_at_a_time;
@@ -102,7 +102,7 @@ async fn local_readers_do_not_starve_a_waiting_writer() {
                 } else {
                     request
                 };
-                let guard = request.acquire().await.unwrap();
+                let guard = request.acquire(OnDrop::Release).await.unwrap();
                 order.lock().unwrap().push(role);
                 guard.release().await;
             }));
@@ -131,7 +131,7 @@ async fn read_lock_is_renewed_and_its_holder_detects_a_deleted_key() {
             .lock("doc", ttl)
             .shared()
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
     };
@@ -203,7 +203,7 @@ async fn script_denied_midway_by_acl_leaves_no_key() {
             .await
             .unwrap();
         let attempt = match missing {
-            "-time" => locks.lock("x", TTL).fenced().acquire().await,
+            "-time" => locks.lock("x", TTL).fenced().acquire(OnDrop::Release).await,
             _ => lock_shared(&locks, "x").await,
         };
         assert!(attempt.unwrap_err().is_unavailable());
@@ -227,7 +227,7 @@ async fn non_waiting_reader_gets_busy_immediately_while_another_reader_waits() {
                 .lock("doc", TTL)
                 .shared()
                 .wait(PATIENCE)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
         }
     });
@@ -248,7 +248,12 @@ async fn readers_are_not_rejected_beside_a_writer_that_only_tries() {
     let server = RedisServer::start().await;
     let on_redis = patient().connect(&server.url()).await.unwrap();
     for manager in [on_redis, patient().build_in_memory()] {
-        let holder = manager.lock("prices", TTL * 10).shared().await.unwrap();
+        let holder = manager
+            .lock("prices", TTL * 10)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let locks = manager.clone();
         let writer = tokio::spawn(async move {
             loop {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, OptionFault, ReleaseOutcome, redis_lock,
+    LockError, LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, redis_lock,
 };
 use tests::PATIENCE;
 
@@ -72,14 +72,14 @@ async fn permit_of_a_crashed_holder_expires_after_its_own_ttl() {
             .locks
             .lock("doc", Duration::from_secs(2))
             .permits(2)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let long = backend
             .locks
             .lock("doc", TTL)
             .permits(2)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         expect_busy(lock_permit(&backend.other_process, "doc", 2).await);
@@ -91,7 +91,7 @@ async fn permit_of_a_crashed_holder_expires_after_its_own_ttl() {
             .lock("doc", TTL)
             .permits(2)
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert!(started.elapsed() < PATIENCE / 2, "{:?}", started.elapsed());

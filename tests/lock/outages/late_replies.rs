@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome, StoreErrorKind, redis};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis};
 use tests::cluster::{ClusterSet, key_in, slot_of};
 use tests::managers::{patient, patient_connection};
 use tests::poll::poll_once;
@@ -54,15 +54,23 @@ async fn release_with_a_late_reply_is_sent_once_and_logged_as_released() {
     }
     let _events = events::global();
     let (server, proxy, locks) = start().await;
-    let awaited = locks.lock("awaited", TTL).acquire().await.unwrap();
-    let dropped = locks.lock("dropped", TTL).acquire().await.unwrap();
+    let awaited = locks
+        .lock("awaited", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let dropped = locks
+        .lock("dropped", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     server.pause();
     drop(dropped);
     assert_eq!(awaited.release().await, ReleaseOutcome::Unknown);
     assert!(
         locks
             .lock("other", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_unavailable()
@@ -91,8 +99,12 @@ async fn release_dropped_before_its_reply_is_still_logged_as_released() {
         ("handoff", &own, true),
     ] {
         let key = format!("lock:{name}");
-        let guard = locks.lock(name, TTL).acquire().await.unwrap();
-        let mut waiter = pin!(locks.lock(name, TTL).wait(TTL).acquire());
+        let guard = locks
+            .lock(name, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let mut waiter = pin!(locks.lock(name, TTL).wait(TTL).acquire(OnDrop::Release));
         assert!(!has_waiter || poll_once(waiter.as_mut()).is_pending());
         drop(proxy.take_commands());
         proxy.next("EVALSHA", Fault::HoldReply);
@@ -121,7 +133,11 @@ async fn timed_out_acquire_sends_one_cleanup_and_later_calls_send_nothing() {
     let (server, proxy, locks) = start().await;
     server.pause();
     for key in ["first", "second"] {
-        let error = locks.lock(key, TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock(key, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert_eq!(error.store_error().unwrap().kind(), StoreErrorKind::Timeout);
     }
     server.resume();
@@ -143,8 +159,14 @@ async fn time_spent_waiting_to_send_does_not_shorten_the_lease() {
         .await
         .unwrap();
     server.pause();
-    assert!(locks.lock("first", TTL).acquire().await.is_err());
-    let mut call = pin!(locks.lock("second", timeout / 3).acquire());
+    assert!(
+        locks
+            .lock("first", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .is_err()
+    );
+    let mut call = pin!(locks.lock("second", timeout / 3).acquire(OnDrop::Release));
     assert!(
         tokio::time::timeout(timeout / 2, call.as_mut())
             .await
@@ -163,10 +185,16 @@ async fn time_spent_waiting_to_send_does_not_shorten_the_lease() {
 async fn waiter_does_not_join_the_redis_queue_after_a_response_timeout() {
     let (server, proxy, locks) = start().await;
     server.pause();
-    let waiter = tokio::spawn(locks.lock("waits", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(locks.lock("waits", TTL).wait(TTL).acquire(OnDrop::Release));
     proxy.wait_for("SET").await;
     for _ in 0..2 {
-        assert!(locks.lock("other", TTL).acquire().await.is_err());
+        assert!(
+            locks
+                .lock("other", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .is_err()
+        );
     }
     server.resume();
     assert_eq!(
@@ -185,7 +213,12 @@ async fn waiter_does_not_join_the_redis_queue_after_a_response_timeout() {
 async fn renewals_succeed_if_every_reply_is_later_than_the_timeout() {
     let (_server, proxy, locks) = start().await;
     let ttl = Duration::from_secs(9);
-    let guard = locks.lock("order:1", ttl).renew().acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", ttl)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let renewals = || {
         proxy
             .commands()
@@ -219,7 +252,7 @@ async fn stalled_importing_node_does_not_fail_renewals_in_slots_that_are_not_mig
         locks
             .lock(key_in(prefix, &(0..=5_000)), ttl)
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
     };
@@ -244,7 +277,12 @@ async fn concurrent_calls_upload_a_script_once() {
     let server = RedisServer::start().await;
     let proxy = Proxy::start(server.port());
     let locks = patient().connect(&proxy.url()).await.unwrap();
-    let calls = (0..20).map(|n| locks.lock(format!("n:{n}"), TTL).shared().acquire());
+    let calls = (0..20).map(|n| {
+        locks
+            .lock(format!("n:{n}"), TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+    });
     let _guards = futures_util::future::try_join_all(calls).await.unwrap();
     assert_eq!(
         proxy
@@ -270,7 +308,13 @@ async fn spare_connections_are_limited_even_if_their_handshakes_succeed() {
     let before = proxy.accepted();
     let began = std::time::Instant::now();
     for n in 0..15 {
-        assert!(locks.lock(format!("n:{n}"), TTL).acquire().await.is_err());
+        assert!(
+            locks
+                .lock(format!("n:{n}"), TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .is_err()
+        );
     }
     // The limit includes one connection that the background thread opens to clean up the timed-out
     // requests.
@@ -309,8 +353,8 @@ async fn calls_survive_a_short_stall_after_their_connections_were_replaced() {
         tokio::task::spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                warm_up.acquire().await?.release().await;
-                order.acquire().await.map(drop)
+                warm_up.acquire(OnDrop::Release).await?.release().await;
+                order.acquire(OnDrop::Release).await.map(drop)
             })
         })
     };

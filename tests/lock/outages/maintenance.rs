@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::proxy::Proxy;
@@ -75,7 +75,7 @@ async fn assert_outlasts(url: &str, replicas: u32, maintenance: impl Future<Outp
     let hosts = join_all((0..3).map(connect)).await;
     let first = patient().replicas(replicas).replicas_within(PATIENCE / 2);
     let first = first.connect(url).await.unwrap();
-    let hold = |key| first.lock(key, TTL).renew().acquire();
+    let hold = |key| first.lock(key, TTL).renew().acquire(OnDrop::Release);
     let (report, stock) = tokio::try_join!(hold("report"), hold("stock")).unwrap();
     let work = Work::default();
     let operator = async {

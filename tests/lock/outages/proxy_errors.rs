@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockManager, redis};
+use lock_runtime::{LockManager, OnDrop, redis};
 use tests::cluster::{ClusterSet, key_in};
 use tests::managers::{patient, patient_behind_a_proxy, patient_connection};
 use tests::proxy::{Command, Fault, Proxy};
@@ -35,7 +35,11 @@ async fn make_calls(locks: &LockManager, tag: &str) {
     for call in 0..CALLS {
         ticks.tick().await;
         // A quorum grants the lock without its failing server.
-        if let Ok(guard) = locks.lock(format!("{{{tag}}}:{call}"), TTL).acquire().await {
+        if let Ok(guard) = locks
+            .lock(format!("{{{tag}}}:{call}"), TTL)
+            .acquire(OnDrop::Release)
+            .await
+        {
             guard.release().await;
         }
     }
@@ -107,7 +111,13 @@ async fn assert_retry_is_prompt(
             Fault::error(FAILURE),
         );
     }
-    assert!(locks.lock(name, TTL).acquire().await.is_err());
+    assert!(
+        locks
+            .lock(name, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .is_err()
+    );
     eventually("the key is cleaned up", PATIENCE, async || {
         let commands = proxy.commands();
         let undos = commands.iter().filter(|command| command.is_script_on(&key));

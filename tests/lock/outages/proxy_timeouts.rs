@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockGuard, LockManager, LockRequest};
+use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -45,7 +45,7 @@ async fn spawn_waiters(
             server.set_px(&stored, "another holder", 600_000).await;
         }
         let request = mode(number, locks.lock(&**key, TTL).wait(Duration::MAX));
-        waiters.push(tokio::spawn(request.acquire()));
+        waiters.push(tokio::spawn(request.acquire(OnDrop::Release)));
     }
     tokio::task::yield_now().await;
     for attempt in join_all(keys.iter().map(|key| lock_exclusive(locks, key))).await {
@@ -186,7 +186,13 @@ async fn new_calls_do_not_wait_for_paced_retries() {
     wait_for_retries(&time_out_requests(&proxy), 1).await;
 
     proxy.replies(Flow::Hold);
-    let call = |number| tokio::spawn(locks.lock(format!("free:{number}"), TTL).acquire());
+    let call = |number| {
+        tokio::spawn(
+            locks
+                .lock(format!("free:{number}"), TTL)
+                .acquire(OnDrop::Release),
+        )
+    };
     let calls = (0..WAITERS).map(call).collect();
     let are_sent = async || server[0].keys("lock:free:*").await.len() == WAITERS;
     eventually("all new calls are in flight", PATIENCE, are_sent).await;

@@ -12,7 +12,7 @@ mod notifications_rejected;
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 
 use crate::support::is_tracking;
 
@@ -20,7 +20,7 @@ const TTL: Duration = Duration::from_secs(60);
 const KEY: &str = "lock:order:1";
 
 async fn acquire_order(locks: &LockManager) -> Result<LockGuard, LockError> {
-    locks.lock("order:1", TTL).acquire().await
+    locks.lock("order:1", TTL).acquire(OnDrop::Release).await
 }
 
 async fn lock_and_release(locks: &LockManager) {

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, ReleaseOutcome, redis_lock};
+use lock_runtime::{
+    LockError, LockGuard, LockManager, LockRequest, OnDrop, ReleaseOutcome, redis_lock,
+};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::events::Recorder;
 use tests::managers::patient;
@@ -43,7 +45,12 @@ async fn enqueue(
 ) -> JoinHandle<Result<LockGuard, LockError>> {
     let length = async || server.call::<i64>(&["LLEN", QUEUE]).await;
     let before = length().await;
-    let waiter = tokio::spawn(locks.lock("{a}", TTL).wait(PATIENCE).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("{a}", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    );
     eventually("the waiter is queued", PATIENCE, async || {
         length().await > before
     })
@@ -56,7 +63,7 @@ async fn enqueue(
 async fn receive_notifications(locks: &LockManager) {
     locks
         .lock("{a}:other", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -76,7 +83,10 @@ async fn held_locks_can_be_extended_retained_and_released_during_oom() {
     let server = RedisServer::start().await;
     let locks = connect(&server.url()).await;
     for mode in MODES {
-        let guard = request(&locks, mode).acquire().await.unwrap();
+        let guard = request(&locks, mode)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         set_full(&server, true).await;
         guard
             .extend(LONG)
@@ -89,7 +99,7 @@ async fn held_locks_can_be_extended_retained_and_released_during_oom() {
 
         let guard = request(&locks, mode)
             .hold_at_least(TTL / 2)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         set_full(&server, true).await;
@@ -141,14 +151,19 @@ async fn lock_with_waiters_is_released_during_oom() {
     let one = connect(&server.url()).await;
     let other = connect(&server.url()).await;
     for (has_local, has_remote) in [(true, false), (false, true), (true, true)] {
-        let guard = request(&one, "plain").acquire().await.unwrap();
+        let guard = request(&one, "plain")
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let mut waiters = Vec::new();
         if has_remote {
             waiters.push(enqueue(&other, &server).await);
         }
         if has_local {
             waiters.push(tokio::spawn(
-                request(&one, "plain").wait(PATIENCE).acquire(),
+                request(&one, "plain")
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release),
             ));
         }
         receive_notifications(&one).await;
@@ -181,7 +196,10 @@ async fn acquisition_during_oom_reports_the_cause() {
     let locks = connect(&server.url()).await;
     set_full(&server, true).await;
     for mode in MODES {
-        let error = request(&locks, mode).acquire().await.unwrap_err();
+        let error = request(&locks, mode)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(
             error.is_unavailable() && format!("{error:?}").contains("OOM"),
             "{mode}: {error:?}"
@@ -231,7 +249,10 @@ async fn release_succeeds_in_a_migrating_slot() {
     };
     let locks = connect(&migration.cluster.url()).await;
     for mode in MODES {
-        let guard = request(&locks, mode).acquire().await.unwrap();
+        let guard = request(&locks, mode)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let from = migration.begin().await;
         guard.extend(LONG).await.unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released, "{mode}");
@@ -251,12 +272,17 @@ async fn handoff_succeeds_in_a_migrating_slot() {
     let one = connect(&migration.cluster.url()).await;
     let other = connect(&migration.cluster.url()).await;
     for has_local in [false, true] {
-        let guard = request(&one, "plain").acquire().await.unwrap();
+        let guard = request(&one, "plain")
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let mut waiters = tokio::task::JoinSet::new();
         waiters.spawn(enqueue(&other, migration.cluster.owner_of(KEY).await).await);
         if has_local {
             waiters.spawn(tokio::spawn(
-                request(&one, "plain").wait(PATIENCE).acquire(),
+                request(&one, "plain")
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release),
             ));
         }
         receive_notifications(&one).await;
@@ -292,7 +318,10 @@ async fn permit_replaces_expired_holder_in_a_migrating_slot() {
     node.call::<()>(&["ZADD", KEY, "1", "expired"]).await;
     node.call::<()>(&["PEXPIRE", KEY, "60000"]).await;
     migration.begin().await;
-    let guard = request(&locks, "permits").acquire().await.unwrap();
+    let guard = request(&locks, "permits")
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -306,7 +335,10 @@ async fn dead_waiters_are_skipped_despite_pattern_subscriber() {
     let proxy = Proxy::start(server.port());
     let one = connect(&server.url()).await;
     let other = connect(&proxy.url()).await;
-    let guard = request(&one, "plain").acquire().await.unwrap();
+    let guard = request(&one, "plain")
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for dead in 0..5 {
         server
             .call::<()>(&[
@@ -319,7 +351,11 @@ async fn dead_waiters_are_skipped_despite_pattern_subscriber() {
     let waiter = enqueue(&other, &server).await;
     // Add a waiter in the holder's process, so that the release checks the queue in Redis instead
     // of only deleting the key.
-    let local = tokio::spawn(request(&one, "plain").wait(PATIENCE).acquire());
+    let local = tokio::spawn(
+        request(&one, "plain")
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release),
+    );
     receive_notifications(&one).await;
     proxy.requests(Flow::Hold);
     let entry: String = server.call(&["LINDEX", QUEUE, "5"]).await;
@@ -352,7 +388,7 @@ async fn key_missing_on_a_demoted_primary_is_not_reported_as_a_lost_lease() {
             let new = RedisServer::start().await;
             let proxy = Proxy::start(old.port());
             let guard = request(&connect(&proxy.url()).await, mode)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             let port = new.port().to_string();
@@ -427,11 +463,14 @@ async fn waiter_with_an_expired_grant_is_not_reported_as_a_holder() {
     let server = RedisServer::start().await;
     let one = connect(&server.url()).await;
     let other = connect(&server.url()).await;
-    let guard = request(&one, "plain").acquire().await.unwrap();
+    let guard = request(&one, "plain")
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let mut waiter = Box::pin(
         one.lock("{a}", Duration::from_millis(100))
             .wait(PATIENCE)
-            .acquire(),
+            .acquire(OnDrop::Release),
     );
     assert!(waiter.as_mut().now_or_never().is_none());
     guard.release().await;
@@ -439,7 +478,10 @@ async fn waiter_with_an_expired_grant_is_not_reported_as_a_holder() {
         !server.exists(KEY).await
     })
     .await;
-    let _held = request(&other, "plain").acquire().await.unwrap();
+    let _held = request(&other, "plain")
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(waiter.as_mut().now_or_never().is_none());
     let snapshot = one.snapshot();
     assert_eq!((snapshot.held.len(), snapshot.waiting.len()), (0, 1));

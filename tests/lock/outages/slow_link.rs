@@ -6,7 +6,7 @@ mod tracking_request;
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, LockRequest, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, LockRequest, OnDrop, redis_lock};
 use tests::server::RedisServer;
 use tokio::time::{sleep, timeout};
 
@@ -86,7 +86,7 @@ impl Scene {
     /// Asserts that a waiter acquires a key that another client holds for `held`.
     async fn assert_served(&self, wait: Duration, held: Duration) {
         self.call("SET", &[KEY, "another holder"]);
-        let (guard, ()) = tokio::join!(self.lock().wait(wait).acquire(), async {
+        let (guard, ()) = tokio::join!(self.lock().wait(wait).acquire(OnDrop::Release), async {
             sleep(held).await;
             self.call("DEL", &[KEY]);
         });
@@ -116,7 +116,7 @@ fn lone_waiter_is_served_if_replies_take_most_of_the_timeout() {
 #[test]
 fn lost_notices_a_deleted_key_if_replies_take_most_of_the_timeout() {
     Scene::play(MS * 400, async |scene| {
-        let guard = scene.lock().acquire().await.unwrap();
+        let guard = scene.lock().acquire(OnDrop::Release).await.unwrap();
         let (noticed, ()) = tokio::join!(timeout(MS * 2_600, guard.lost()), async {
             sleep(MS * 1_000).await;
             assert!(!guard.is_lost());
@@ -165,7 +165,10 @@ fn last_attempt_of_a_later_waiter_ends_within_one_timeout() {
         scene.link.set_round_trip(MS * 400);
         scene.call("SET", &[KEY, "another holder"]);
         let wait = MS * 1_200;
-        let waiter = timeout(wait + MS * 600, scene.lock().wait(wait).acquire());
+        let waiter = timeout(
+            wait + MS * 600,
+            scene.lock().wait(wait).acquire(OnDrop::Release),
+        );
         let (result, ()) = tokio::join!(waiter, async {
             sleep(wait).await;
             scene.call("SCRIPT", &["FLUSH"]);

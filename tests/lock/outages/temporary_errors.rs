@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::{ClusterSet, key_in};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Fault, Flow, Proxy};
@@ -27,7 +27,7 @@ async fn call_with_the_wait_option_retries_after_loading_and_busy_replies() {
         assert!(
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap_err()
                 .is_unavailable()
@@ -35,7 +35,7 @@ async fn call_with_the_wait_option_retries_after_loading_and_busy_replies() {
         let guard = locks
             .lock("order:1", TTL)
             .wait(TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -49,7 +49,12 @@ async fn existing_waiter_survives_a_server_restart_but_a_new_call_fails_immediat
     server
         .set_px("lock:order:1", "another holder", 60_000)
         .await;
-    let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     eventually("the caller waits", PATIENCE, async || {
         server.exists("queue:{lock:order:1}").await
     })
@@ -61,7 +66,7 @@ async fn existing_waiter_survives_a_server_restart_but_a_new_call_fails_immediat
         async || {
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap_err()
                 .is_unavailable()
@@ -69,7 +74,13 @@ async fn existing_waiter_survives_a_server_restart_but_a_new_call_fails_immediat
     )
     .await;
 
-    let new_call = tokio::time::timeout(PATIENCE, locks.lock("order:2", TTL).wait(TTL).acquire());
+    let new_call = tokio::time::timeout(
+        PATIENCE,
+        locks
+            .lock("order:2", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     let error = new_call
         .await
         .expect("a new call does not wait")
@@ -104,7 +115,7 @@ async fn script_rejected_by_an_isolated_primary_is_retried_on_the_new_primary() 
     let guard = locks
         .lock(key_in("a:", &(0..=5_000)), TTL)
         .fenced()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -122,7 +133,7 @@ async fn connecting_to_a_quorum_succeeds_if_one_server_replies_busy_to_select() 
     assert_eq!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -156,7 +167,7 @@ async fn waiter_retries_if_a_sentinel_managed_primary_replies_busy_to_the_handsh
     locks
         .lock("order:1", TTL)
         .wait(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -197,7 +208,7 @@ async fn native_release_option_stays_enabled_after_delex_is_temporarily_rejected
         assert_eq!(
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .release()

@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockGuard, LockManager, ReleaseOutcome, StoreErrorKind, redis,
-    redis_lock,
+    LockError, LockErrorKind, LockGuard, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind,
+    redis, redis_lock,
 };
 use tests::managers::{behind_a_proxy, patient};
 use tests::monitor::Monitor;
@@ -32,7 +32,7 @@ async fn connect(url: &str) -> LockManager {
 }
 
 async fn acquire_order(locks: &LockManager) -> Result<LockGuard, LockError> {
-    locks.lock("order:1", TTL).acquire().await
+    locks.lock("order:1", TTL).acquire(OnDrop::Release).await
 }
 
 /// Asserts that a call returns `Unavailable` in time, and returns the kind of its cause.
@@ -450,7 +450,12 @@ async fn waiter_gets_unavailable_if_the_server_stays_down() {
     server
         .set_px("lock:order:1", "another holder", 60_000)
         .await;
-    let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(PATIENCE / 2).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(PATIENCE / 2)
+            .acquire(OnDrop::Release),
+    );
     assert!(acquire_order(&locks).await.unwrap_err().is_busy());
     server.kill().await;
     let error = waiter.await.unwrap().unwrap_err();
@@ -460,6 +465,8 @@ async fn waiter_gets_unavailable_if_the_server_stays_down() {
 /// An acquisition is resent, and the original request arrives after the lock has been acquired and
 /// extended (guarantee 1).
 mod late_acquisition {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     const TTL: Duration = Duration::from_secs(60);
@@ -475,7 +482,7 @@ mod late_acquisition {
             locks
                 .lock("order:1", Duration::from_secs(5))
                 .wait(Duration::from_secs(20))
-                .acquire(),
+                .acquire(OnDrop::Release),
         );
         monitor
             .wait_for(|command| command.is_script_on("lock:order:1"))
@@ -516,6 +523,8 @@ mod late_acquisition {
 
 /// An extension whose reply is lost may still have prolonged the key (guarantee 3).
 mod lost_extension_reply {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     const TTL: Duration = Duration::from_secs(60);
@@ -524,7 +533,11 @@ mod lost_extension_reply {
     async fn release_of_an_extended_lease_is_retried_past_the_first_ttl() {
         let (server, proxy, locks) = behind_a_proxy().await;
         let ttl = Duration::from_secs(3);
-        let guard = locks.lock("order:1", ttl).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", ttl)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let granted = Instant::now();
         proxy.every_where(
             |command| command.is_script_on("lock:order:1"),
@@ -566,6 +579,8 @@ mod lost_extension_reply {
 
 /// A release is resent because its connection closed (guarantee 4).
 mod resent_release {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     const TTL: Duration = Duration::from_secs(60);
@@ -575,7 +590,11 @@ mod resent_release {
     #[tokio::test]
     async fn resent_release_that_finds_another_holder_returns_unknown() {
         let (server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         drop(proxy.take_commands());
         proxy.next("EVALSHA", Fault::CutReply);
         let release = tokio::spawn(guard.release());
@@ -600,6 +619,8 @@ mod resent_release {
 /// An acquisition is resent, and the original request arrives after the lease has expired
 /// (guarantee 4).
 mod acquisition_after_expiry {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// The late request sets the key again. The release finds it, but that does not prove that the
@@ -609,7 +630,11 @@ mod acquisition_after_expiry {
         let (server, proxy, locks) = behind_a_proxy().await;
         drop(proxy.take_commands());
         proxy.next("SET", Fault::HoldRequest);
-        let call = tokio::spawn(locks.lock("order:1", Duration::from_secs(3)).acquire());
+        let call = tokio::spawn(
+            locks
+                .lock("order:1", Duration::from_secs(3))
+                .acquire(OnDrop::Release),
+        );
         proxy.wait_for("SET").await;
         proxy.cut_clients();
         let guard = call.await.unwrap().unwrap();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, StoreErrorKind};
+use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop, StoreErrorKind};
 use tests::cluster::{ClusterSet, slot_of, start_single};
 use tests::events::{Event, Recorder};
 use tests::managers::{patient, patient_behind_a_proxy};
@@ -30,7 +30,7 @@ async fn spawn_waiter(
         let key = format!("lock:{key}");
         server.set_px(&key, "another holder", 600_000).await;
     }
-    let waiter = tokio::spawn(request.acquire());
+    let waiter = tokio::spawn(request.acquire(OnDrop::Release));
     tokio::task::yield_now().await;
     expect_busy(lock_exclusive(locks, key).await);
     waiter
@@ -99,7 +99,12 @@ async fn waiter_outlasts_only_the_errors_of_a_restart_or_failover() {
             }
             proxies.iter().for_each(Proxy::cut);
             wait_for_error(&locks, "a").await;
-            let new_call = tokio::spawn(locks.lock("b", TTL).wait(Duration::MAX).acquire());
+            let new_call = tokio::spawn(
+                locks
+                    .lock("b", TTL)
+                    .wait(Duration::MAX)
+                    .acquire(OnDrop::Release),
+            );
             assert!(result_of(new_call).await.unwrap_err().is_unavailable());
             if outlasts {
                 for (server, proxy) in servers.iter().zip(&proxies) {
@@ -357,7 +362,12 @@ async fn warning_needs_ten_seconds_of_errors_in_a_row() {
     let locks = LockManager::in_memory();
     let faults = locks.faults().unwrap();
     faults.give_to("a", "another holder", TTL);
-    tokio::spawn(locks.lock("a", TTL).wait(Duration::MAX).acquire());
+    tokio::spawn(
+        locks
+            .lock("a", TTL)
+            .wait(Duration::MAX)
+            .acquire(OnDrop::Release),
+    );
     for (seconds, warnings) in [(9, 0), (9, 0), (12, 1), (120, 3)] {
         // The waiter retries when this key expires.
         faults.give_to("a", "another holder", Duration::from_secs(2));

@@ -7,7 +7,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, ReleaseOutcome, TopologyKind, redis_lock,
+    LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, TopologyKind, redis_lock,
 };
 use tests::PATIENCE;
 use tests::cluster::ClusterSet;
@@ -125,23 +125,56 @@ fn assert_busy<T>(attempt: Result<T, LockError>) {
 }
 
 async fn one_holder_at_a_time(managers: &Managers) {
-    let guard = managers.one.lock("{c}:a", TTL).acquire().await.unwrap();
-    assert_busy(managers.other.lock("{c}:a", TTL).acquire().await);
+    let guard = managers
+        .one
+        .lock("{c}:a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    assert_busy(
+        managers
+            .other
+            .lock("{c}:a", TTL)
+            .acquire(OnDrop::Release)
+            .await,
+    );
     assert!(guard.extend(TTL * 2).await.is_ok());
     assert!(guard.remaining() > TTL);
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    let again = managers.other.lock("{c}:a", TTL).acquire().await.unwrap();
+    let again = managers
+        .other
+        .lock("{c}:a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(again.release().await, ReleaseOutcome::Released);
 }
 
 async fn waiter_acquires_after_release(managers: &Managers) {
-    let guard = managers.one.lock("{c}:a", TTL).acquire().await.unwrap();
-    let mut waiting = Box::pin(managers.other.lock("{c}:a", TTL).wait(TTL).acquire());
+    let guard = managers
+        .one
+        .lock("{c}:a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let mut waiting = Box::pin(
+        managers
+            .other
+            .lock("{c}:a", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     assert!(poll_once(waiting.as_mut()).is_pending());
     let waiting = tokio::spawn(waiting);
     // A snapshot also lists a call whose first request is in flight. This second call queues behind
     // the waiter, so it fails only once the waiter has found the lock busy.
-    assert_busy(managers.other.lock("{c}:a", TTL).acquire().await);
+    assert_busy(
+        managers
+            .other
+            .lock("{c}:a", TTL)
+            .acquire(OnDrop::Release)
+            .await,
+    );
     assert_eq!(
         managers.other.snapshot().waiting.len(),
         1,
@@ -162,25 +195,36 @@ async fn renewed_lease_outlives_its_ttl(managers: &Managers) {
         .one
         .lock("{c}:a", SHORT)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     // Only renewals can keep the lease alive beyond its ttl.
     tokio::time::sleep(SHORT * 3 / 2).await;
     assert!(!guard.is_lost());
-    assert_busy(managers.other.lock("{c}:a", TTL).acquire().await);
+    assert_busy(
+        managers
+            .other
+            .lock("{c}:a", TTL)
+            .acquire(OnDrop::Release)
+            .await,
+    );
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
 async fn expired_lease_is_detected(managers: &Managers) {
-    let guard = managers.one.lock("{c}:b", SHORT).acquire().await.unwrap();
+    let guard = managers
+        .one
+        .lock("{c}:b", SHORT)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     guard.lost().await;
     assert!(guard.is_lost());
     let next = managers
         .other
         .lock("{c}:b", TTL)
         .wait(PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
@@ -197,13 +241,13 @@ async fn multi_key_lock_is_atomic(managers: &Managers) {
         let guard = managers
             .one
             .lock_all([keys[held].clone(), format!("{{c}}:{held}:other")], TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let error = managers
             .other
             .lock_all(&keys, TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         assert_eq!(
@@ -214,7 +258,12 @@ async fn multi_key_lock_is_atomic(managers: &Managers) {
             )
         );
         let free = keys.iter().filter(|key| **key != keys[held]);
-        let free = managers.other.lock_all(free, TTL).acquire().await.unwrap();
+        let free = managers
+            .other
+            .lock_all(free, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         for guard in [free, guard] {
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         }
@@ -226,25 +275,37 @@ async fn readers_exclude_a_writer(managers: &Managers) {
         .one
         .lock("{c}:a", TTL)
         .shared()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let other = managers
         .other
         .lock("{c}:a", TTL)
         .shared()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
-    assert_busy(managers.one.lock("{c}:a", TTL).acquire().await);
+    assert_busy(
+        managers
+            .one
+            .lock("{c}:a", TTL)
+            .acquire(OnDrop::Release)
+            .await,
+    );
     assert_eq!(one.release().await, ReleaseOutcome::Released);
     assert_eq!(other.release().await, ReleaseOutcome::Released);
-    let writer = managers.one.lock("{c}:a", TTL).acquire().await.unwrap();
+    let writer = managers
+        .one
+        .lock("{c}:a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(writer.release().await, ReleaseOutcome::Released);
 }
 
 async fn permits_are_counted(managers: &Managers) {
-    let request = |locks: &LockManager| locks.lock("{c}:a", TTL).permits(2).acquire();
+    let request =
+        |locks: &LockManager| locks.lock("{c}:a", TTL).permits(2).acquire(OnDrop::Release);
     let first = request(&managers.one).await;
     if managers.kind() == TopologyKind::Quorum {
         return assert_eq!(first.unwrap_err().kind(), LockErrorKind::InvalidOption);
@@ -261,7 +322,11 @@ async fn permits_are_counted(managers: &Managers) {
 async fn fencing_tokens_grow(managers: &Managers) {
     let mut last = 0;
     for locks in [&managers.one, &managers.other, &managers.one] {
-        let guard = locks.lock("{c}:a", TTL).fenced().acquire().await;
+        let guard = locks
+            .lock("{c}:a", TTL)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await;
         if managers.kind() == TopologyKind::Quorum {
             assert_eq!(guard.unwrap_err().kind(), LockErrorKind::InvalidOption);
             continue;
@@ -284,7 +349,7 @@ async fn retained_key_blocks_until_it_expires(managers: &Managers) {
         .one
         .lock("{c}:a", TTL)
         .hold_at_least(hold)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -292,7 +357,7 @@ async fn retained_key_blocks_until_it_expires(managers: &Managers) {
         .other
         .lock("{c}:a", TTL)
         .wait(PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     // Require only 3/4 of `hold`, because the client's and the server's clocks can differ slightly.
@@ -302,13 +367,19 @@ async fn retained_key_blocks_until_it_expires(managers: &Managers) {
 
 async fn cancelled_call_leaves_no_key(managers: &Managers) {
     for polls in 0..8 {
-        drop(drop_after(managers.one.lock("{c}:a", TTL).acquire(), polls).await);
+        drop(
+            drop_after(
+                managers.one.lock("{c}:a", TTL).acquire(OnDrop::Release),
+                polls,
+            )
+            .await,
+        );
     }
     let next = managers
         .other
         .lock("{c}:a", TTL)
         .wait(PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("the key is deleted long before it expires");
     assert_eq!(next.release().await, ReleaseOutcome::Released);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockManager, redis, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis, redis_lock};
 use tests::history::History;
 use tests::managers::patient;
 use tests::proxy::Proxy;
@@ -149,7 +149,7 @@ async fn valid_leases_never_overlap_under_network_faults() {
             let attempt = locks
                 .lock("k", TTL)
                 .wait(Duration::from_millis(300))
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await;
             // The faults are expected to cause `Busy` and `Unavailable` errors.
             let Ok(guard) = attempt else { continue };

@@ -7,7 +7,7 @@
 use std::env;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, FromRedisValue};
 use tests::process::{Process, pause_self};
@@ -41,7 +41,11 @@ impl Bank {
         ledger.set("balance", "0").await;
         ledger.set("fault", fault).await;
         let locks = connect_manager(&lock_server.url()).await;
-        let guard = locks.lock("account", PATIENCE * 6).acquire().await.unwrap();
+        let guard = locks
+            .lock("account", PATIENCE * 6)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
 
         let lock_url = lock_server.url();
         let ledger_url = ledger.url();
@@ -80,7 +84,7 @@ impl Bank {
         // processes are waiting, and the release below hands the lock off.
         locks
             .lock("other", PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::server::RedisServer;
@@ -101,7 +101,7 @@ impl Backend {
 }
 
 async fn is_busy(locks: &LockManager) -> bool {
-    match locks.lock("order:1", LONG).acquire().await {
+    match locks.lock("order:1", LONG).acquire(OnDrop::Release).await {
         Ok(guard) => {
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
             false
@@ -164,7 +164,7 @@ async fn check_release_after_takeover(backend: Backend) {
     backend.wait_for_expiry().await;
     let b = locks
         .lock("order:1", LONG)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("A's lease has expired");
 
@@ -194,6 +194,8 @@ async fn check_release_after_takeover(backend: Backend) {
 
 /// Covers guarantee 2 (ownership) and guarantee 4 (accurate errors).
 mod on_redis {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// Covers guarantee 3 (no orphaned locks).
@@ -223,7 +225,11 @@ mod on_redis {
             !server.exists("lock:order:1").await
         })
         .await;
-        let b = locks.lock("order:1", LONG).acquire().await.unwrap();
+        let b = locks
+            .lock("order:1", LONG)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
 
         server.del("lock:order:1").await;
 
@@ -238,6 +244,8 @@ mod on_redis {
 
 /// Covers guarantee 2 (ownership) and guarantee 4 (accurate errors).
 mod in_memory {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// Covers guarantee 3 (no orphaned locks).
@@ -275,13 +283,17 @@ mod in_memory {
             assert!(
                 locks
                     .lock("report", LONG)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap_err()
                     .is_busy()
             );
             tokio::time::sleep(Duration::from_millis(1_001)).await;
-            locks.lock("report", LONG).acquire().await.unwrap()
+            locks
+                .lock("report", LONG)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap()
         });
         a.unwrap();
         assert_eq!(paused_start.elapsed().as_secs(), 40);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::PATIENCE;
 use tests::history::{History, Mode, Section, Violation};
 use tests::process::{Process, one_at_a_time};
@@ -124,7 +124,7 @@ async fn acquire(locks: &LockManager, keys: &[String], mode: Mode) -> Result<Loc
         Mode::Shared => request.shared(),
         Mode::Permits(most) => request.permits(most),
     };
-    request.wait(WAIT).acquire().await
+    request.wait(WAIT).acquire(OnDrop::Release).await
 }
 
 /// Records the start of a critical section for each key of a guard that was requested at `began`.

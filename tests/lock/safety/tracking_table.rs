@@ -9,7 +9,9 @@ mod scene;
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockGuard, OnLost, ReleaseOutcome, redis_lock};
+use lock_runtime::{
+    LockError, LockErrorKind, LockGuard, OnDrop, OnLost, ReleaseOutcome, redis_lock,
+};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
 use tests::{PATIENCE, eventually};
@@ -26,24 +28,34 @@ async fn released_in_background(scene: &Scene<'_>) -> Result<(), LockError> {
 async fn calls_for_free_keys_leave_no_entry() {
     for on in Deployment::all().await {
         on.each_mode("release", async |scene| {
-            release(scene.request().await).await;
-        })
-        .await;
-        on.each_mode("try_acquire", async |scene| {
-            let guard = scene.request().try_acquire().await;
-            release(guard.map(Option::unwrap)).await;
+            release(scene.request().acquire(OnDrop::Release).await).await;
         })
         .await;
         on.each_mode("wait, renew and extend", async |scene| {
-            let guard = scene.request().wait(PATIENCE).renew().await.unwrap();
+            let guard = scene
+                .request()
+                .wait(PATIENCE)
+                .renew()
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             guard.extend(TTL * 2).await.unwrap();
             release(Ok(guard)).await;
         })
         .await;
-        on.each_mode("drop", async |scene| drop(scene.request().await.unwrap()))
-            .await;
+        on.each_mode("drop", async |scene| {
+            drop(scene.request().acquire(OnDrop::Release).await.unwrap())
+        })
+        .await;
         on.each_mode("hold_at_least", async |scene| {
-            release(scene.request().hold_at_least(TTL).await).await;
+            release(
+                scene
+                    .request()
+                    .hold_at_least(TTL)
+                    .acquire(OnDrop::Release)
+                    .await,
+            )
+            .await;
         })
         .await;
         on.each_mode("a body that watches its lease", async |scene| {
@@ -64,15 +76,20 @@ async fn calls_for_held_keys_leave_no_entry() {
     for on in Deployment::all().await {
         on.each_mode("busy", async |scene| {
             let holder = scene.hold_elsewhere().await;
-            expect_busy(scene.request().await);
-            assert!(scene.request().try_acquire().await.unwrap().is_none());
-            expect_busy(scene.request().wait(Duration::from_millis(5)).await);
+            expect_busy(scene.request().acquire(OnDrop::Release).await);
+            expect_busy(
+                scene
+                    .request()
+                    .wait(Duration::from_millis(5))
+                    .acquire(OnDrop::Release)
+                    .await,
+            );
             release(Ok(holder)).await;
         })
         .await;
         on.each_mode("waiting for another process", async |scene| {
             let holder = scene.hold_elsewhere().await;
-            let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire());
+            let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire(OnDrop::Release));
             scene.wait_until_watched().await;
             release(Ok(holder)).await;
             release(waiter.await.unwrap()).await;
@@ -80,7 +97,7 @@ async fn calls_for_held_keys_leave_no_entry() {
         .await;
         on.each_mode("waiting for the same process", async |scene| {
             let holder = scene.hold().await;
-            let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire());
+            let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire(OnDrop::Release));
             tokio::task::yield_now().await;
             release(Ok(holder)).await;
             release(waiter.await.unwrap()).await;
@@ -107,7 +124,7 @@ async fn calls_for_lost_leases_leave_no_entry() {
         .await;
         on.each_mode("hand-off", async |scene| {
             let guard = scene.hold_and_delete().await;
-            let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire());
+            let waiter = tokio::spawn(scene.request().wait(PATIENCE).acquire(OnDrop::Release));
             tokio::task::yield_now().await;
             assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
             release(waiter.await.unwrap()).await;
@@ -139,13 +156,17 @@ async fn cancelled_calls_leave_no_entry() {
             server.load_scripts().await;
         }
         on.each_mode("acquire", async |scene| {
-            assert!(drop_after(scene.request().acquire(), 1).await.is_pending());
+            assert!(
+                drop_after(scene.request().acquire(OnDrop::Release), 1)
+                    .await
+                    .is_pending()
+            );
         })
         .await;
         on.each_mode("wait", async |scene| {
             let _token = scene.hold_elsewhere().await.detach();
             tokio::select! {
-                _ = scene.request().wait(PATIENCE).acquire() => panic!("the wait ended"),
+                _ = scene.request().wait(PATIENCE).acquire(OnDrop::Release) => panic!("the wait ended"),
                 () = scene.wait_until_watched() => {}
             }
         })
@@ -166,7 +187,12 @@ async fn multi_key_waiter_does_not_wake_itself() {
     let holder = lock_exclusive(&other_process, "b").await.unwrap();
     let monitor = Monitor::attach(&server);
     let request = locks.lock_all(["a", "b"], TTL);
-    expect_busy(request.wait(Duration::from_millis(300)).await);
+    expect_busy(
+        request
+            .wait(Duration::from_millis(300))
+            .acquire(OnDrop::Release)
+            .await,
+    );
     let sent = monitor.wire().await;
     let attempts = sent.iter().filter(|sent| sent.is_script_on("lock:a"));
     assert!((1..=4).contains(&attempts.count()), "{sent:?}");

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, LockManagerBuilder};
+use lock_runtime::{LockGuard, LockManager, LockManagerBuilder, OnDrop};
 use tests::cluster::{ClusterSet, key_in};
 use tests::history::History;
 use tests::{PATIENCE, eventually};
@@ -96,7 +96,12 @@ fn spawn_workers(
             while !calls.stop.load(Ordering::Relaxed) {
                 offset = 1 - offset;
                 let key = &keys[(n + offset) % keys.len()];
-                match locks.lock(key, TTL).wait(PATIENCE).acquire().await {
+                match locks
+                    .lock(key, TTL)
+                    .wait(PATIENCE)
+                    .acquire(OnDrop::Release)
+                    .await
+                {
                     Ok(guard) => {
                         let deadline = Instant::now() + guard.remaining();
                         let section = history.enter(guard.key(), deadline, guard.token(), None);
@@ -136,7 +141,7 @@ pub(crate) async fn acquire_renewed_batch(
         let began = Instant::now();
         let mut acquisitions = tokio::task::JoinSet::new();
         for key in &keys {
-            acquisitions.spawn(locks.lock(key, ttl).renew().acquire());
+            acquisitions.spawn(locks.lock(key, ttl).renew().acquire(OnDrop::Release));
         }
         let guards = acquisitions
             .join_all()

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockErrorKind, LockManager, LockManagerBuilder, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_behind_a_proxy, start_single};
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
@@ -40,7 +40,7 @@ async fn clients(node: &RedisServer) -> BTreeSet<u64> {
 }
 
 async fn try_lock_and_release(locks: &LockManager, key: &str) -> bool {
-    match locks.lock(key, TTL).acquire().await {
+    match locks.lock(key, TTL).acquire(OnDrop::Release).await {
         Ok(guard) => guard.release().await == ReleaseOutcome::Released,
         Err(error) => {
             assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
@@ -71,7 +71,7 @@ async fn calls_move_from_an_unresponsive_node_to_its_promoted_replica() {
     let renewed = locks
         .lock(key_in("r:", &(0..=5_000)), TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     eventually("the replica has the key", PATIENCE, async || {
@@ -96,7 +96,11 @@ async fn calls_move_from_an_unresponsive_node_to_its_promoted_replica() {
                 try_lock_and_release(&locks, &other).await,
                 "this key is on a healthy node"
             );
-            let rejection = locks.lock(&affected, TTL).acquire().await.err();
+            let rejection = locks
+                .lock(&affected, TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .err();
             errors.extend(rejection.as_ref().map(ToString::to_string));
             rejection.is_none()
         },
@@ -140,7 +144,7 @@ async fn unresponsive_node_does_not_delay_renewals_on_healthy_nodes() {
     let first = locks
         .lock(key_in("a:", &(0..=5_000)), long)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let key = first.key().to_owned();
@@ -155,7 +159,7 @@ async fn unresponsive_node_does_not_delay_renewals_on_healthy_nodes() {
     let guard = locks
         .lock(key_in("b:", &(6_000..=10_000)), short)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     // Only a renewal sent from now on can move the lease's local deadline past `until`.
@@ -235,7 +239,7 @@ async fn renewals_with_replica_acknowledgement_move_to_the_new_primary() {
     let guard = locks
         .lock(key_in("r:", &(0..=5_000)), TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     cluster.fail_over_to(cluster.replica_of(old)).await;
@@ -323,7 +327,7 @@ async fn idle_connections_dropped_by_a_firewall_are_replaced() {
     for key in &keys {
         let guard = locks
             .lock(key, TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("every node is healthy");
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -342,7 +346,7 @@ async fn calls_move_from_a_loading_node_to_its_promoted_replica() {
     let renewed = locks
         .lock(key_in("r:", &(0..=5_000)), TTL / 2)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let is_data_command =
@@ -351,7 +355,11 @@ async fn calls_move_from_a_loading_node_to_its_promoted_replica() {
     proxies
         .for_node(loading)
         .every_where(is_data_command, reply);
-    let error = locks.lock(&key, TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock(&key, TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(
         error.is_unavailable() && error.to_string().contains("LOADING"),
         "{error}"
@@ -396,7 +404,7 @@ async fn temporary_cluster_errors_are_retried() {
         let guard = locks
             .lock(&key, TTL)
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(
@@ -441,7 +449,11 @@ async fn unassigned_slot_affects_only_its_own_keys() {
     for node in cluster.nodes() {
         node.call::<()>(&["CLUSTER", "DELSLOTS", &slot]).await;
     }
-    let error = locks.lock(&key, TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock(&key, TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("CLUSTERDOWN"), "{error}");
     assert!(
@@ -461,6 +473,8 @@ async fn unassigned_slot_affects_only_its_own_keys() {
 
 /// A slot migrates while one of its keys is held (guarantee 3, guarantee 4).
 mod migrated_slot {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     fn received_script(proxies: &Proxies, node: &RedisServer, key: &str) -> bool {
@@ -481,7 +495,7 @@ mod migrated_slot {
         let to = &cluster.nodes()[1];
         let guard = locks
             .lock(key_in("a:", &(0..=5_000)), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let key = guard.key().to_owned();
@@ -498,7 +512,11 @@ mod migrated_slot {
             .map(|slot| (slot, key_in("b:", &(slot..=slot))))
             .next();
         let (slot, name) = other.expect("there are more slots");
-        let dropped = locks.lock(name, TTL).acquire().await.unwrap();
+        let dropped = locks
+            .lock(name, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let key = dropped.key().to_owned();
         cluster.move_slots(slot..=slot, from, to).await;
         drop(dropped);
@@ -522,7 +540,7 @@ mod migrated_slot {
         let slot = slot_of(&format!("lock:{name}"));
         assert!(try_lock_and_release(&locks, &key_in("b:", &(0..=5_000))).await);
         proxies.for_node(from).next("SET", Fault::HoldReply);
-        let call = tokio::spawn(locks.lock(name, TTL).acquire());
+        let call = tokio::spawn(locks.lock(name, TTL).acquire(OnDrop::Release));
         eventually("the request is executed", PATIENCE, async || {
             from.exists(&key).await
         })
@@ -561,7 +579,11 @@ async fn ask_redirect_reaches_a_node_without_slots() {
     );
     let url = format!("redis+cluster://127.0.0.1:{}", to_old.port());
     let locks = tests::managers::patient().connect(&url).await.unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(new.exists(KEY).await);
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
@@ -589,7 +611,11 @@ async fn error_reports_that_acl_denies_asking() {
     );
     let url = format!("redis+cluster://127.0.0.1:{}", to_old.port());
     let locks = tests::managers::patient().connect(&url).await.unwrap();
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(
         error.is_unavailable() && error.to_string().contains("NOPERM"),
         "{error}"
@@ -629,7 +655,11 @@ async fn first_call_after_connect_lazy_reports_a_cluster_url_for_a_standalone_se
         .response_timeout(PATIENCE / 3)
         .connect_lazy(&url)
         .unwrap();
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(
         error
             .to_string()
@@ -646,7 +676,7 @@ async fn lock_listing_is_marked_incomplete_if_a_node_is_down() {
     let locks = connect_through(&proxies).await;
     let _guard = locks
         .lock(key_in("a:", &(0..=1_000)), TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert!(locks.list("*").await.unwrap().are_all);
@@ -663,7 +693,11 @@ async fn lock_listing_skips_a_node_that_fails_during_the_search() {
     let proxies = cluster.proxies();
     let locks = connect_through(&proxies).await;
     let name = key_in("a:", &(0..=1_000));
-    let guard = locks.lock(name, TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock(name, TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     for fault in [Fault::CutRequest, Fault::HoldReply] {
         let failing = proxies.for_node(&cluster.nodes()[1]);
         failing.every("SCAN", fault);

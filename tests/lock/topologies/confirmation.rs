@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, LockManagerBuilder, LockRequest, ReleaseOutcome,
+    LockError, LockErrorKind, LockManager, LockManagerBuilder, LockRequest, OnDrop, ReleaseOutcome,
     StoreErrorKind,
 };
 use tests::managers::patient;
@@ -95,7 +95,7 @@ impl Scene {
     async fn fail_many_calls(&self) {
         let calls = (0..CALLS).map(|id| {
             let keys = [format!("a:{id}"), format!("b:{id}")];
-            self.locks.lock_all(keys, TTL).acquire()
+            self.locks.lock_all(keys, TTL).acquire(OnDrop::Release)
         });
         assert!(join_all(calls).await.iter().all(Result::is_err));
     }
@@ -161,7 +161,10 @@ async fn key_that_is_not_found_alone_is_rejected_behind_each_proxy() {
         proxy.every_where(confirms("lock:c"), not_found());
         let locks = patient().connect(&proxy.url()).await.unwrap();
         for mode in MODES {
-            let error = mode(locks.lock_all(KEYS, TTL)).await.unwrap_err();
+            let error = mode(locks.lock_all(KEYS, TTL))
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err();
             assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
             assert_eq!(server.keys("*").await, [""; 0]);
         }
@@ -397,7 +400,10 @@ async fn waiter_outlasts_an_error_and_gets_a_full_lease() {
         let (first, last) = (confirms("lock:b"), confirms("lock:c"));
         scene.proxy.next_where(first, Fault::DelayRequest(DELAY));
         scene.proxy.next_where(last, failure);
-        let guard = mode(scene.locks.lock_all(KEYS, TTL)).wait(TTL).await;
+        let guard = mode(scene.locks.lock_all(KEYS, TTL))
+            .wait(TTL)
+            .acquire(OnDrop::Release)
+            .await;
         let guard = guard.unwrap();
         let commands = scene.proxy.commands().into_iter();
         let attempts: Vec<_> = commands.filter(|it| it.is_script_on("lock:a")).collect();

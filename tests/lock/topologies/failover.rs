@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, redis};
+use lock_runtime::{LockManager, OnDrop, redis};
 use redis::aio::MultiplexedConnection;
 use tests::clock::{instant_ns, now_ns};
 use tests::history::{History, Interval, Violation};
@@ -94,7 +94,7 @@ impl Worker {
                 .locks
                 .lock(format!("k:{}", n % 5), TTL)
                 .wait(WAIT)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await;
             record_overrun(
                 &self.slowest_call,
@@ -212,7 +212,7 @@ async fn exclusion_and_call_time_limits_hold_when_the_primary_is_killed() {
         .unwrap();
     locks
         .lock("before", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -222,7 +222,7 @@ async fn exclusion_and_call_time_limits_hold_when_the_primary_is_killed() {
     old.kill().await;
     let (_, promoted) = set.promoted(old).await;
     set.wait_for_agreement(old).await;
-    let first = locks.lock("after", TTL).acquire().await;
+    let first = locks.lock("after", TTL).acquire(OnDrop::Release).await;
     first
         .expect("the first call after the failover succeeds")
         .release()

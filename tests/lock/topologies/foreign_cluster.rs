@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, LockManagerBuilder, ReleaseOutcome};
+use lock_runtime::{LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_single};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -228,7 +228,14 @@ async fn calls_with_wait_succeed_after_the_cluster_is_created_again() {
     let builder = patient().response_timeout(Duration::from_secs(1));
     let locks = builder.connect(&cluster.url()).await.unwrap();
     cluster.restart_without_configuration().await;
-    let calls = keys().map(|key| tokio::spawn(locks.lock(key, TTL).wait(PATIENCE * 6).acquire()));
+    let calls = keys().map(|key| {
+        tokio::spawn(
+            locks
+                .lock(key, TTL)
+                .wait(PATIENCE * 6)
+                .acquire(OnDrop::Release),
+        )
+    });
     for _ in 0..2 {
         assert_unavailable(&locks, "other", "").await;
     }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockManager, ReleaseOutcome};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies};
 use tests::proxy::{Command, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -149,7 +149,7 @@ async fn assert_lease_is_renewed(locks: &LockManager, key: &str) {
     let guard = locks
         .lock(key, RENEWED_TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     // Only a renewal can move the local deadline past this time.
@@ -181,7 +181,7 @@ async fn wait_for_prompt_handoffs(
             let guard = locks
                 .lock("contended", TTL)
                 .wait(TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             // The body outlasts the turn of its process, so that the next process gets the lock.

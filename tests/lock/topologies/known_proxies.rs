@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::ReleaseOutcome;
+use lock_runtime::{OnDrop, ReleaseOutcome};
 use tests::events::{Event, Recorder};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
@@ -143,10 +143,18 @@ async fn calls_fail_after_the_first_release_until_the_server_allows_scripts() {
         acl("-@scripting").await;
         let proxy = double.start(&server);
         let locks = patient().connect(&proxy.url()).await.unwrap();
-        let first = locks.lock("first", TTL).acquire().await.unwrap();
+        let first = locks
+            .lock("first", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(first.release().await, ReleaseOutcome::Unknown, "{double:?}");
 
-        let error = locks.lock("second", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("second", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         let advice = "allow the commands EVAL and EVALSHA";
         assert!(error.to_string().contains(advice), "{double:?}: {error}");
         assert_eq!(server.keys("lock:*").await, ["lock:first"]);

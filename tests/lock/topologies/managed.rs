@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::PATIENCE;
 use tests::cluster;
 use tests::events::Recorder;
@@ -162,7 +162,7 @@ async fn scripts_work_with_dragonfly_lua_semantics() {
         .one
         .lock("catalog", TTL)
         .shared()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     reader.extend(TTL * 2).await.unwrap();
@@ -248,7 +248,11 @@ async fn server_without_cluster_slots_needs_a_standalone_url() {
 
     let server = RedisServer::start_with(&["--rename-command", "CLUSTER", ""]).await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks.lock("order:1", PATIENCE * 3).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", PATIENCE * 3)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -275,7 +279,7 @@ async fn without_the_asking_command_only_keys_in_a_migrating_slot_are_unavailabl
         .connect(&format!("redis+cluster://127.0.0.1:{old}"))
         .await
         .unwrap();
-    let acquire = |key: &str| locks.lock(key, PATIENCE * 3).acquire();
+    let acquire = |key: &str| locks.lock(key, PATIENCE * 3).acquire(OnDrop::Release);
 
     let error = acquire("order:1").await.unwrap_err();
     assert!(

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::slice;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::managers::patient;
 use tests::process::Process;
 use tests::proxy::{Fault, Proxy};
@@ -81,7 +81,11 @@ impl Twemproxy {
 }
 
 pub(super) async fn lock_and_release(locks: &LockManager) {
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -134,7 +138,7 @@ async fn waiting_inspecting_and_releasing_through_twemproxy_need_no_reconnect() 
     let guard = locks
         .lock("order:1", TTL)
         .wait(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert!(locks.inspect("order:1").await.unwrap().is_some());

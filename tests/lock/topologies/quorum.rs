@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockErrorKind, LockManager, OptionFault, ReleaseOutcome, ServerRole, TopologyKind,
+    LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, ServerRole, TopologyKind,
 };
 use tests::history::History;
 use tests::monitor::Monitor;
@@ -45,7 +45,11 @@ async fn lock_costs_two_commands_per_server() {
     let locks = connect_patient(&quorum).await;
     let monitors: Vec<_> = quorum.servers().iter().map(Monitor::attach).collect();
     for _ in 0..20 {
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         eventually("all servers have the key", PATIENCE, async || {
             quorum.count(KEY).await == 5
         })
@@ -90,7 +94,7 @@ async fn stale_key_on_one_server_does_not_block_a_waiter() {
         let short = locks
             .lock("order:1", TTL)
             .wait(Duration::from_millis(1))
-            .acquire();
+            .acquire(OnDrop::Release);
         assert!(short.await.is_err_and(|error| error.is_busy()));
         for (at, server) in quorum.servers().iter().enumerate() {
             if at != alone {
@@ -100,7 +104,7 @@ async fn stale_key_on_one_server_does_not_block_a_waiter() {
         let guard = locks
             .lock("order:1", TTL)
             .wait(Duration::from_millis(30))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -116,13 +120,13 @@ async fn quorum_rejects_the_permits_and_fenced_options() {
     let permits = locks
         .lock("order:1", TTL)
         .permits(3)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     let fenced = locks
         .lock("order:1", TTL)
         .fenced()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     for (error, fault) in [
@@ -147,10 +151,14 @@ async fn multi_key_and_read_locks_block_conflicting_calls_on_a_quorum() {
     let quorum = QuorumSet::start(3).await;
     let locks = connect_patient(&quorum).await;
     let others = connect_patient(&quorum).await;
-    let both = locks.lock_all(["a", "b"], TTL).acquire().await.unwrap();
+    let both = locks
+        .lock_all(["a", "b"], TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let error = others
         .lock_all(["b", "c"], TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert_eq!(
@@ -164,22 +172,42 @@ async fn multi_key_and_read_locks_block_conflicting_calls_on_a_quorum() {
     );
     assert_eq!(both.release().await, ReleaseOutcome::Released);
 
-    let one = locks.lock("r", TTL).shared().acquire().await.unwrap();
-    let other = others.lock("r", TTL).shared().acquire().await.unwrap();
+    let one = locks
+        .lock("r", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let other = others
+        .lock("r", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(
-        others.lock("r", TTL).acquire().await.unwrap_err().kind(),
+        others
+            .lock("r", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err()
+            .kind(),
         LockErrorKind::Busy
     );
     assert_eq!(one.release().await, ReleaseOutcome::Released);
     assert_eq!(
-        locks.lock("r", TTL).acquire().await.unwrap_err().kind(),
+        locks
+            .lock("r", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err()
+            .kind(),
         LockErrorKind::Busy
     );
     assert_eq!(other.release().await, ReleaseOutcome::Released);
     assert_eq!(
         locks
             .lock("r", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -196,13 +224,17 @@ async fn waiter_is_woken_by_the_release() {
     let quorum = QuorumSet::start(3).await;
     let locks = connect_patient(&quorum).await;
     let others = connect_patient(&quorum).await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let monitors: Vec<_> = quorum.servers().iter().map(Monitor::attach).collect();
     let waiting = tokio::spawn(async move {
         others
             .lock("order:1", TTL)
             .wait(TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -228,7 +260,7 @@ async fn cancelled_call_leaves_no_key() {
     let quorum = QuorumSet::start(3).await;
     let locks = connect_patient(&quorum).await;
     for polls in 0..12 {
-        drop(drop_after(locks.lock("order:1", TTL).acquire(), polls).await);
+        drop(drop_after(locks.lock("order:1", TTL).acquire(OnDrop::Release), polls).await);
     }
     locks.shutdown(PATIENCE).await.unwrap();
     wait_until_no_keys(&quorum).await;
@@ -250,11 +282,19 @@ async fn quorum_is_unavailable_only_without_a_majority() {
         server.kill().await;
     }
     for _ in 0..50 {
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
     servers[2].kill().await;
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     assert!(
         error
@@ -270,7 +310,11 @@ async fn quorum_is_unavailable_only_without_a_majority() {
         server.restart().await;
     }
     eventually("a majority is available again", PATIENCE, async || {
-        locks.lock("order:1", TTL).acquire().await.is_ok()
+        locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .is_ok()
     })
     .await;
     drop(locks);
@@ -299,7 +343,11 @@ async fn calls_do_not_wait_for_unresponsive_servers() {
         .response_timeout(RESPONSE_TIMEOUT);
     let locks = builder.connect(&quorum.url()).await.unwrap();
     let cycle = async || {
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     };
     cycle().await;
@@ -320,7 +368,9 @@ async fn calls_do_not_wait_for_unresponsive_servers() {
     servers[2].pause();
     let calls: Vec<_> = (0..20)
         .map(|n| {
-            let call = locks.lock(format!("order:{n}"), TTL).acquire();
+            let call = locks
+                .lock(format!("order:{n}"), TTL)
+                .acquire(OnDrop::Release);
             tokio::spawn(async move {
                 let began = Instant::now();
                 let error = call.await.unwrap_err();
@@ -373,7 +423,7 @@ async fn pausing_servers_preserves_mutual_exclusion() {
                     let attempt = locks
                         .lock(key, ttl)
                         .wait(Duration::from_millis(300))
-                        .acquire()
+                        .acquire(OnDrop::Release)
                         .await;
                     let Ok(guard) = attempt else { continue };
                     let until = Instant::now() + guard.remaining();
@@ -428,7 +478,7 @@ async fn renewal_restores_the_key_on_a_restarted_server() {
     let guard = locks
         .lock("order:1", Duration::from_secs(6))
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let history = History::new();
@@ -445,7 +495,7 @@ async fn renewal_restores_the_key_on_a_restarted_server() {
         async move {
             let mut busy = 0;
             while !stop.load(Ordering::Relaxed) {
-                match others.lock("order:1", TTL).acquire().await {
+                match others.lock("order:1", TTL).acquire(OnDrop::Release).await {
                     Ok(guard) => {
                         drop(history.enter(guard.key(), Instant::now() + TTL, guard.token(), None));
                         guard.release().await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::ClusterSet;
 use tests::events;
 use tests::monitor::{Executed, Monitor};
@@ -44,14 +44,18 @@ async fn granted_lock_is_on_the_replica() {
     primary.load_scripts().await;
     let locks = connect_acknowledged(&primary).await;
     let monitor = Monitor::attach(&primary);
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(replica.get(KEY).await.as_deref(), Some(guard.token()));
     guard.extend(TTL * 2).await.unwrap();
     assert!(replica.pttl(KEY).await > 30_000);
     assert_eq!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .kind(),
@@ -76,7 +80,7 @@ async fn granted_lock_is_on_the_replica() {
         locks.lock("b", TTL).permits(2),
         locks.lock("c", TTL).fenced(),
     ] {
-        let guard = request.acquire().await.unwrap();
+        let guard = request.acquire(OnDrop::Release).await.unwrap();
         assert!(replica.exists(guard.key()).await);
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
@@ -87,10 +91,16 @@ async fn granted_lock_is_on_the_replica() {
 async fn concurrent_acquisitions_share_a_wait_command() {
     let (primary, replica) = start_with_replica().await;
     let locks = connect_acknowledged(&primary).await;
-    drop(locks.lock("warm", TTL).acquire().await.unwrap());
+    drop(
+        locks
+            .lock("warm", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+    );
     let monitor = Monitor::attach(&primary);
     let tasks: Vec<_> = (0..200)
-        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire()))
+        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)))
         .collect();
     let mut guards = Vec::new();
     for task in tasks {
@@ -118,7 +128,11 @@ async fn unacknowledged_grant_is_rolled_back() {
         .connect(&primary.url())
         .await
         .unwrap();
-    let held = locks.lock("held", TTL).acquire().await.unwrap();
+    let held = locks
+        .lock("held", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     replica.kill().await;
     let before = held.remaining();
     let error = held.extend(TTL * 2).await.unwrap_err();
@@ -128,7 +142,11 @@ async fn unacknowledged_grant_is_rolled_back() {
         "an unacknowledged extension moved the deadline"
     );
     for _ in 0..4 {
-        let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), LockErrorKind::Unavailable);
         assert_eq!(
             error.store_error().unwrap().kind(),
@@ -147,7 +165,7 @@ async fn unacknowledged_grant_is_rolled_back() {
     }
     let monitor = Monitor::attach(&primary);
     let tasks: Vec<_> = (0..50)
-        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire()))
+        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)))
         .collect();
     for task in tasks {
         let error = task.await.unwrap().unwrap_err();
@@ -171,7 +189,11 @@ async fn unacknowledged_grant_is_rolled_back() {
 
     replica.restart().await;
     eventually("locks are granted again", PATIENCE * 3, async || {
-        locks.lock("order:1", TTL).acquire().await.is_ok()
+        locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .is_ok()
     })
     .await;
 }
@@ -196,7 +218,11 @@ async fn check_for_the_wait_command_is_retried_after_a_loading_reply() {
         "WAIT",
         Fault::error("LOADING Redis is loading the dataset in memory"),
     );
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -261,7 +287,7 @@ async fn use_all_connections(locks: &LockManager) {
     for n in 0..8 {
         let guard = locks
             .lock(format!("warm:{n}"), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -301,7 +327,7 @@ async fn callers_queued_behind_an_unacknowledged_attempt_get_unavailable_not_bus
         .unwrap();
     replica.kill().await;
     let calls: Vec<_> = (0..30)
-        .map(|_| tokio::spawn(locks.lock("order:1", TTL).acquire()))
+        .map(|_| tokio::spawn(locks.lock("order:1", TTL).acquire(OnDrop::Release)))
         .collect();
     for call in calls {
         let error = call.await.unwrap().unwrap_err();
@@ -326,7 +352,7 @@ async fn no_op_extension_still_needs_acknowledgement() {
         locks.lock("order:1", TTL),
         locks.lock("order:2", TTL).shared(),
     ] {
-        let held = request.acquire().await.unwrap();
+        let held = request.acquire(OnDrop::Release).await.unwrap();
         replica.pause();
         for ttl in [TTL * 10, TTL * 5, TTL * 5, TTL * 5] {
             let error = held.extend(ttl).await.expect_err("the replica is paused");
@@ -367,7 +393,7 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
     let renewed = locks
         .lock("renewed", Duration::from_secs(18))
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let renewals = || {
@@ -387,7 +413,7 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
     for n in 0..8 {
         let guard = locks
             .lock(format!("n:{n}"), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("the server is healthy");
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -424,7 +450,9 @@ async fn each_connection_has_at_most_one_wait_command_in_flight() {
     proxy.every("WAIT", Fault::HoldReply);
     let mut tasks = Vec::new();
     for n in 0..200 {
-        tasks.push(tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire()));
+        tasks.push(tokio::spawn(
+            locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release),
+        ));
         tokio::task::yield_now().await;
     }
     proxy.wait_for("WAIT").await;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockErrorKind, LockManager, LockManagerBuilder, ReleaseOutcome, ServerRole, StoreErrorKind,
-    TopologyKind,
+    LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome, ServerRole,
+    StoreErrorKind, TopologyKind,
 };
 use redis::aio::MultiplexedConnection;
 use tests::history::History;
@@ -57,7 +57,10 @@ impl Workers {
                         n += 1;
                         let key = format!("k:{}", n % 3);
                         let wait = Duration::from_millis(300);
-                        let attempt = locks.lock(key, Duration::from_secs(2)).wait(wait).acquire();
+                        let attempt = locks
+                            .lock(key, Duration::from_secs(2))
+                            .wait(wait)
+                            .acquire(OnDrop::Release);
                         let attempt = tokio::time::timeout(PATIENCE, attempt)
                             .await
                             .expect("the call returns in time");
@@ -101,7 +104,11 @@ async fn primary_is_discovered_through_sentinels() {
     let set = SentinelSet::start().await;
     set.tolerate_stalls().await;
     let locks = connect_patient(&set).await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(
         set.servers()[0].get(guard.key()).await.as_deref(),
         Some(guard.token())
@@ -246,12 +253,16 @@ async fn locks_survive_a_killed_primary() {
     let renewed = patient
         .lock("renewed", Duration::from_secs(20))
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let old = &set.servers()[0];
     old.kill().await;
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     let (_, promoted) = set.promoted(old).await;
     workers.wait_for_grants(1).await;
@@ -291,7 +302,7 @@ async fn no_call_fails_during_a_graceful_failover() {
                 let guard = locks
                     .lock(format!("n:{n}"), TTL)
                     .wait(PATIENCE)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap();
                 // Limits the rate, because the manager replays at most 10,000 releases.
@@ -331,11 +342,19 @@ async fn calls_move_from_an_unresponsive_primary_to_its_promoted_replica() {
         .connect(&set.url())
         .await
         .unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let old = &set.servers()[0];
     old.pause();
-    let error = locks.lock("order:2", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:2", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     assert_eq!(
         error.store_error().unwrap().kind(),
@@ -344,7 +363,7 @@ async fn calls_move_from_an_unresponsive_primary_to_its_promoted_replica() {
     );
     let (new, _) = set.promoted(old).await;
     eventually("the new primary grants the lock", PATIENCE, async || {
-        let Ok(guard) = locks.lock("order:3", TTL).acquire().await else {
+        let Ok(guard) = locks.lock("order:3", TTL).acquire(OnDrop::Release).await else {
             return false;
         };
         let is_on_server = new.exists(guard.key()).await;
@@ -362,12 +381,16 @@ async fn waiter_acquires_on_the_new_primary() {
     set.tolerate_stalls().await;
     let holder = connect_patient(&set).await;
     let waiter = connect_patient(&set).await;
-    let guard = holder.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = holder
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiting = tokio::spawn(async move {
         waiter
             .lock("order:1", TTL)
             .wait(TTL * 2)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .map(|guard| guard.key().to_owned())
     });
@@ -397,6 +420,8 @@ async fn connect_patient(set: &SentinelSet) -> LockManager {
 /// Tests with fake Sentinels, whose scripted replies and events decide which server the manager
 /// uses. Both data servers act as primaries, as they do just after a graceful failover.
 mod scripted {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     struct Scripted {
@@ -444,7 +469,11 @@ mod scripted {
 
         /// Acquires a lock, and asserts that the server at index `server` granted it.
         async fn assert_granted_by(&self, locks: &LockManager, server: usize) {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let found = self.servers[server].get(guard.key()).await;
             assert_eq!(
                 found.as_deref(),
@@ -492,7 +521,11 @@ mod scripted {
             "the new primary grants the lock",
             PATIENCE / 2,
             async || {
-                let guard = locks.lock("order:2", TTL).acquire().await.unwrap();
+                let guard = locks
+                    .lock("order:2", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap();
                 let is_on_server = new.exists(guard.key()).await;
                 guard.release().await;
                 is_on_server
@@ -529,7 +562,10 @@ mod scripted {
                 async || {
                     // A release may go to the new primary and leave the key on the old one, because
                     // these servers do not replicate. So the key differs after each failover.
-                    let Ok(guard) = locks.lock(format!("order:{server}"), TTL).acquire().await
+                    let Ok(guard) = locks
+                        .lock(format!("order:{server}"), TTL)
+                        .acquire(OnDrop::Release)
+                        .await
                     else {
                         return false;
                     };
@@ -552,7 +588,11 @@ mod scripted {
         set.switch(0, 1).await;
         let new = &set.servers[1];
         eventually("the new primary grants the lock", PATIENCE, async || {
-            let guard = locks.lock("order:2", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:2", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let is_on_server = new.exists(guard.key()).await;
             guard.release().await;
             is_on_server
@@ -592,8 +632,13 @@ mod scripted {
         name.cut();
         let before = name.accepted();
         let caller = locks.clone();
-        let call =
-            tokio::spawn(async move { caller.lock("order:1", TTL).acquire().await.map(drop) });
+        let call = tokio::spawn(async move {
+            caller
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .map(drop)
+        });
         eventually("the call waits for a connection", PATIENCE, async || {
             name.accepted() > before
         })
@@ -630,13 +675,17 @@ mod scripted {
                 .await;
             if how == "cancelled" {
                 name.next("SET", Fault::HoldReply);
-                let call = tokio::spawn(locks.lock("order:7", TTL).acquire());
+                let call = tokio::spawn(locks.lock("order:7", TTL).acquire(OnDrop::Release));
                 eventually("the replica has the key", PATIENCE, new_has_key).await;
                 new.call::<()>(&["REPLICAOF", "NO", "ONE"]).await;
                 call.abort();
                 drop(call.await);
             } else {
-                let guard = locks.lock("order:7", TTL).acquire().await.unwrap();
+                let guard = locks
+                    .lock("order:7", TTL)
+                    .acquire(OnDrop::Release)
+                    .await
+                    .unwrap();
                 eventually("the replica has the key", PATIENCE, new_has_key).await;
                 new.call::<()>(&["REPLICAOF", "NO", "ONE"]).await;
                 if how == "awaited" {
@@ -673,10 +722,15 @@ mod scripted {
         let renewed = locks
             .lock("renewed", TTL / 10)
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
-        let fenced = locks.lock("fenced", TTL).fenced().acquire().await.unwrap();
+        let fenced = locks
+            .lock("fenced", TTL)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         for sentinel in 0..3 {
             set.switch(sentinel, 1).await;
         }
@@ -688,7 +742,7 @@ mod scripted {
             .lock("fenced", TTL)
             .fenced()
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert!(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lock_runtime::OnDrop;
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
@@ -19,7 +20,7 @@ async fn while_a_caller_waits(test: impl AsyncFnOnce(&Proxy, Command)) {
     node.set("lock:a", "someone else").await;
     let builder = patient().address_map(proxies.address_map());
     let locks = builder.connect(&proxies.url()).await.unwrap();
-    let waiter = tokio::spawn(locks.lock("a", TTL).wait(TTL * 2).acquire());
+    let waiter = tokio::spawn(locks.lock("a", TTL).wait(TTL * 2).acquire(OnDrop::Release));
     let proxy = proxies.for_node(node);
     test(proxy, proxy.wait_for("SSUBSCRIBE").await).await;
     node.del("lock:a").await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    LockError, LockErrorKind, LockGuard, LockManager, Problem, ReleaseOutcome, redis_lock,
+    LockError, LockErrorKind, LockGuard, LockManager, OnDrop, Problem, ReleaseOutcome, redis_lock,
 };
 use tests::events::{Event, Recorder};
 use tests::managers::patient;
@@ -84,7 +84,11 @@ async fn is_granted(
     names: &[String],
     (mode, wait): (Mode, Duration),
 ) -> bool {
-    match mode(locks.lock_all(names, TTL)).wait(wait).await {
+    match mode(locks.lock_all(names, TTL))
+        .wait(wait)
+        .acquire(OnDrop::Release)
+        .await
+    {
         Ok(guard) => {
             for name in names {
                 expect_busy(lock_exclusive(rival, name).await);
@@ -151,7 +155,11 @@ async fn key_on_another_shard_is_found_in_any_position_through_twemproxy() {
         for (at, start) in ["a", "b", "c", "d"].into_iter().enumerate() {
             names.push(sharded.name_on(usize::from(at == position), start).await);
         }
-        let error = locks.lock_all(&names, TTL).await.unwrap_err();
+        let error = locks
+            .lock_all(&names, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
         // The first key decides the shard, so the error names another one.
         let cause = error.store_error().unwrap().to_string();
@@ -277,7 +285,11 @@ impl Unconfirmed {
         let fails = move |command: &Command| command.args.get(3) == Some(&key.as_bytes().to_vec());
         let timeout = Fault::ReplaceReply(b"-ERR Connection timed out\r\n".into());
         links[2].next_where(fails.clone(), timeout);
-        let guard = locks.lock_all(&names, TTL).await.unwrap();
+        let guard = locks
+            .lock_all(&names, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         links[2].wait_for_where(fails).await;
         let has_keys = async || last.shards[0].keys("*").await.len() == 2;
         eventually("the last member has the keys", PATIENCE, has_keys).await;
@@ -345,9 +357,17 @@ async fn most_keys_that_a_call_may_have_are_confirmed_through_twemproxy() {
     let sharded = Sharded::start(2, HONOURS_TAGS).await;
     let locks = sharded.connect().await;
     let names = |tag| -> Vec<_> { (0..1000).map(|sku| format!("{tag}stock:{sku}")).collect() };
-    let guard = locks.lock_all(names("{shop}:"), TTL).await.unwrap();
+    let guard = locks
+        .lock_all(names("{shop}:"), TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    let error = locks.lock_all(names(""), TTL).await.unwrap_err();
+    let error = locks
+        .lock_all(names(""), TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
     assert_eq!(sharded.keys().await, [""; 0]);
 }

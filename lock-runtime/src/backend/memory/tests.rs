@@ -1,6 +1,6 @@
 use super::*;
-use crate::LockManager;
 use crate::backend::BackgroundOutcome;
+use crate::{LockManager, OnDrop};
 
 pub(super) const TTL: Duration = Duration::from_secs(10);
 const LATENCY: Duration = Duration::from_millis(100);
@@ -48,7 +48,12 @@ async fn injected_delay_fails_only_beyond_the_response_timeout() {
 #[tokio::test(start_paused = true)]
 async fn rejection_with_an_expiry_needs_no_final_attempt() {
     let locks = LockManager::in_memory();
-    let _reader = locks.lock("key", TTL).shared().acquire().await.unwrap();
+    let _reader = locks
+        .lock("key", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     locks.faults().unwrap().slow_down(LATENCY);
     for (request, answers) in [
         (locks.lock("key", TTL), 2),
@@ -58,7 +63,7 @@ async fn rejection_with_an_expiry_needs_no_final_attempt() {
         assert!(
             request
                 .wait(LATENCY / 2)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .is_err_and(|error| error.is_busy())
         );
@@ -72,7 +77,7 @@ async fn tokens_have_no_common_prefix() {
     let locks = LockManager::in_memory();
     let mut prefixes = std::collections::BTreeSet::new();
     for key in ["a", "b", "c"] {
-        let guard = locks.lock(key, TTL).acquire().await.unwrap();
+        let guard = locks.lock(key, TTL).acquire(OnDrop::Release).await.unwrap();
         prefixes.insert(guard.lease().target.token[..8].to_owned());
     }
     assert!(prefixes.len() > 1, "{prefixes:?}");
@@ -195,11 +200,23 @@ async fn every_key_is_retained_on_every_path() {
 async fn renewal_ends_if_any_key_is_taken_away() {
     for key in KEYS {
         let locks = LockManager::in_memory();
-        let guard = locks.lock_all(KEYS, TTL).renew().await.unwrap();
+        let guard = locks
+            .lock_all(KEYS, TTL)
+            .renew()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(locks.faults().unwrap().take_away(key));
         tokio::time::advance(TTL * 2).await;
         assert!(guard.is_lost(), "{key}");
-        assert!(locks.lock_all(KEYS, TTL).await.is_ok(), "{key}");
+        assert!(
+            locks
+                .lock_all(KEYS, TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .is_ok(),
+            "{key}"
+        );
     }
 }
 

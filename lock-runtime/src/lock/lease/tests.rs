@@ -2,6 +2,7 @@ use futures_util::future::join;
 use tokio::time::sleep;
 
 use super::*;
+use crate::OnDrop;
 use crate::api::manager::LockManager;
 use crate::backend::memory::MemoryBackend;
 use crate::lock::guard::LockGuard;
@@ -27,7 +28,7 @@ async fn only_an_extension_without_a_reply_can_outlive_the_retention() {
     let guard = locks
         .lock("order:1", TTL)
         .hold_at_least(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     guard.extend(TTL * 2).await.unwrap();
@@ -42,7 +43,11 @@ async fn only_an_extension_without_a_reply_can_outlive_the_retention() {
 }
 
 async fn hold(locks: &LockManager) -> LockGuard {
-    locks.lock("order:1", TTL).acquire().await.unwrap()
+    locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
 }
 
 /// Deletes the key as another process would, without telling the manager.
@@ -68,7 +73,12 @@ async fn only_fenced_locks_have_increasing_fencing_tokens() {
     let locks = LockManager::in_memory();
     let mut fences = Vec::new();
     for _ in 0..2 {
-        let guard = locks.lock("order:1", TTL).fenced().acquire().await.unwrap();
+        let guard = locks
+            .lock("order:1", TTL)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         fences.push(guard.fence().unwrap());
         guard.release().await;
     }
@@ -83,7 +93,7 @@ async fn deleted_key_is_noticed_immediately_unless_the_lock_is_shared() {
         let locks = LockManager::in_memory();
         let request = locks.lock("order:1", TTL);
         let request = if is_shared { request.shared() } else { request };
-        let guard = request.acquire().await.unwrap();
+        let guard = request.acquire(OnDrop::Release).await.unwrap();
         let began = Instant::now();
         let delete = async {
             sleep(MS).await;
@@ -153,7 +163,11 @@ async fn extension_moves_the_deadline_and_fails_once_the_key_is_removed() {
 async fn extension_fails_if_its_reply_arrives_after_the_deadline() {
     let locks = LockManager::in_memory();
     let ttl = Duration::from_millis(100);
-    let guard = locks.lock("order:1", ttl).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", ttl)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     locks.faults().unwrap().slow_down(guard.remaining() + MS);
     let error = guard.extend(ttl).await.unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Lost);
@@ -268,7 +282,12 @@ async fn nested_call_does_not_join_a_lease_that_gives_it_less() {
 async fn fencing_counter_lasts_at_least_as_long_as_its_lock() {
     let locks = LockManager::builder().fence_expiry(TTL).build_in_memory();
     for (ttl, expiry) in [(TTL / 2, TTL), (TTL * 2, TTL * 2)] {
-        let guard = locks.lock("order:1", ttl).fenced().await.unwrap();
+        let guard = locks
+            .lock("order:1", ttl)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(guard.lease().target.fence, Some(expiry));
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::advance;
 use super::*;
 use crate::backend::tests::spec;
 use crate::observe::tests::EventLog;
-use crate::{LockErrorKind, LockManager, LockRequest};
+use crate::{LockErrorKind, LockManager, LockRequest, OnDrop};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const TTL: Duration = Duration::from_secs(60);
@@ -15,7 +15,10 @@ const TTL: Duration = Duration::from_secs(60);
 async fn frame_with(lock: LockRequest, set: impl FnOnce(&mut LockOptions)) -> Arc<Frame> {
     let mut options = LockOptions::default();
     set(&mut options);
-    Arc::new(Frame::outermost(lock.await.unwrap(), &options))
+    Arc::new(Frame::outermost(
+        lock.acquire(OnDrop::Release).await.unwrap(),
+        &options,
+    ))
 }
 
 async fn frame(lock: LockRequest) -> Arc<Frame> {
@@ -178,7 +181,11 @@ async fn error_reports_the_time_for_which_the_outermost_lock_was_held() {
         frames.push(frame(locks.lock(key, TTL)).await);
         advance(TTL / 10).await;
     }
-    let busy = locks.lock("a", TTL).await.unwrap_err();
+    let busy = locks
+        .lock("a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let error = inside(&frames, error_context)(busy);
     assert_eq!(error.held(), Some(TTL * 3 / 10));
 }

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout};
 
+use crate::OnDrop;
 use crate::api::manager::LockManager;
 use crate::attribute::{Call, Cancellable, request};
 use crate::backend::key_state::{InspectResult, Matches};
@@ -63,7 +64,11 @@ impl Fixture {
     }
 
     async fn acquire(&self) -> LockGuard {
-        self.locks.lock("order:1", TTL).acquire().await.unwrap()
+        self.locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap()
     }
 
     /// Simulates a suspension.
@@ -249,7 +254,7 @@ async fn a_renewal_that_arrives_after_a_suspension_counts_from_before_it() {
     // After the shorter suspension, the next renewal is not due yet.
     for seconds in [10, TTL.as_secs()] {
         let request = fixture.locks.lock(format!("order:{seconds}"), TTL).renew();
-        let guard = request.acquire().await.unwrap();
+        let guard = request.acquire(OnDrop::Release).await.unwrap();
         let changed = guard.lease().changed.notified();
         fixture
             .backend
@@ -295,7 +300,7 @@ async fn a_grant_that_arrives_after_a_suspension_is_too_late() {
     let error = fixture
         .locks
         .lock("order:1", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     let Some(cause) = error.store_error() else {
@@ -366,7 +371,7 @@ async fn a_waiter_acquires_after_the_lease_expired_in_a_suspension() {
             .locks
             .lock("order:1", TTL)
             .wait(TEST_TIMEOUT)
-            .acquire()
+            .acquire(OnDrop::Release)
     );
     assert!(
         std::future::poll_fn(|cx| Poll::Ready(next.as_mut().poll(cx)))
@@ -387,7 +392,7 @@ async fn a_renewing_lease_is_renewed_or_reported_lost_soon_after_the_resume() {
         .locks
         .lock("order:1", TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let lease = guard.lease();
@@ -420,7 +425,7 @@ async fn in_memory_locks_ignore_suspensions() {
     let fixture = Fixture::new().await;
     let guard = LockManager::in_memory()
         .lock("order:1", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     fixture.suspend(600);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
-use lock_runtime::{LockManager, redis};
+use lock_runtime::{LockManager, OnDrop, redis};
 use tests::managers::{patient, patient_connection};
 use tests::quorum::url_of;
 use tests::random::Random;
@@ -91,7 +91,7 @@ impl Lock {
         match &self.client {
             Client::Library(locks) => {
                 let request = locks.lock_all(names, TTL);
-                let guard = request.wait(self.wait).acquire().await;
+                let guard = request.wait(self.wait).acquire(OnDrop::Release).await;
                 let guard = guard
                     .inspect_err(|error| assert!(error.is_busy(), "{error}"))
                     .ok()?;

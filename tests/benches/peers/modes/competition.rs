@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use lock_runtime::{LockErrorKind, LockManager, redis};
+use lock_runtime::{LockErrorKind, LockManager, OnDrop, redis};
 use tests::PATIENCE;
 use tests::monitor::{Executed, Monitor};
 use tests::server::RedisServer;
@@ -191,7 +191,7 @@ async fn compete(
     let mut calls = Calls::default();
     while !progress.is_over.load(Ordering::Relaxed) {
         let called = Instant::now();
-        let result = kind.request(&locks, process).acquire().await;
+        let result = kind.request(&locks, process).acquire(OnDrop::Release).await;
         calls.worst_wait = calls.worst_wait.max(called.elapsed());
         match result {
             Ok(guard) => {

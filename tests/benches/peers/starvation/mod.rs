@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, LockRequest};
+use lock_runtime::{LockManager, LockRequest, OnDrop};
 use tests::measure::Sample;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -45,7 +45,7 @@ struct Call {
 impl Call {
     async fn run(request: LockRequest, body: Duration) -> Self {
         let called = Instant::now();
-        let result = request.acquire().await;
+        let result = request.acquire(OnDrop::Release).await;
         let mut call = Self {
             called,
             returned: Instant::now(),

@@ -1,15 +1,14 @@
 //! The guard API: requests, guards and leases.
 
 use std::fmt::{Debug, Display};
-use std::future::IntoFuture;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
-use lock_runtime::{Acquiring, Lease, LockError, LockGuard, LockRequest, OnLost, ReleaseOutcome};
+use lock_runtime::{Lease, LockError, LockGuard, LockRequest, OnDrop, OnLost, ReleaseOutcome};
 
 use super::{T, sends, spawns};
 
-fn requests(request: LockRequest, other: LockRequest, third: LockRequest, tag: impl Display) {
+fn requests(request: LockRequest, tag: impl Display) {
     let request: LockRequest = request
         .wait(T)
         .renew()
@@ -19,9 +18,7 @@ fn requests(request: LockRequest, other: LockRequest, third: LockRequest, tag: i
         .fenced()
         .hold_at_least(T)
         .tag(tag);
-    spawns::<Result<LockGuard, LockError>>(request.acquire());
-    let _: Acquiring = other.into_future();
-    spawns::<Result<LockGuard, LockError>>(async move { third.await });
+    spawns::<Result<LockGuard, LockError>>(request.acquire(OnDrop::Release));
 }
 
 fn guards(guard: LockGuard) {
@@ -52,9 +49,5 @@ const _: () = {
     is_value::<OnLost>();
     has_markers::<OnLost>();
 };
-
-fn try_acquire_is_send(request: LockRequest) {
-    spawns::<Result<Option<LockGuard>, LockError>>(request.try_acquire());
-}
 
 const _: fn(LockRequest) -> LockRequest = LockRequest::release_on_cancel;

@@ -10,11 +10,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use lock_runtime::{
-    Acquiring, Credentials, Faults, FromLockError, HeldLock, Holder, KeyFault, Lease, Listing,
-    LockError, LockErrorBuilder, LockErrorKind, LockGuard, LockManager, LockManagerBuilder,
-    LockRequest, Locks, MAX_KEY_BYTES, MAX_KEYS, OptionFault, ReleaseOutcome, Server, ServerRole,
-    Snapshot, StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology,
-    TopologyKind, Unfinished, WaitingCall,
+    Credentials, Faults, FromLockError, HeldLock, Holder, KeyFault, Lease, Listing, LockError,
+    LockErrorBuilder, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, LockRequest,
+    Locks, MAX_KEY_BYTES, MAX_KEYS, OptionFault, ReleaseOutcome, Server, ServerRole, Snapshot,
+    StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology, TopologyKind,
+    Unfinished, WaitingCall,
 };
 
 use super::{AppError, Reply};
@@ -24,7 +24,6 @@ macro_rules! have {
     (@ $ty:ty => [$($bound:tt)+]) => { const _: () = { const fn has<X: $($bound)+>() {} has::<$ty>() }; };
 }
 
-have!(Acquiring => [Future<Output = Result<LockGuard, LockError>> + Debug + Send + Unpin + 'static]);
 have!(
     Credentials, Faults, HeldLock, Holder, KeyFault, Lease, Listing, LockError, LockErrorBuilder, LockErrorKind, LockGuard,
     LockManager, LockManagerBuilder, LockRequest, Locks, OptionFault, ReleaseOutcome, Server, ServerRole, Snapshot, StoreError,
@@ -52,7 +51,6 @@ mod guard {
     have!(LockGuard => [Deref<Target = Lease> + Drop]);
 }
 
-have!(LockRequest => [IntoFuture<Output = Result<LockGuard, LockError>, IntoFuture = Acquiring>]);
 have!(Listing => [IntoFuture<
     Output = Result<Locks, LockError>,
     IntoFuture = Pin<Box<dyn Future<Output = Result<Locks, LockError>> + Send>>,

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -39,9 +39,9 @@ async fn dropped_body_keeps_its_event() {
 async fn request_without_a_client_keeps_its_events() {
     async fn handler(locks: LockManager) -> Result<(), LockError> {
         let lock = || locks.lock("order", Duration::from_secs(600));
-        let _held = lock().acquire().await?;
+        let _held = lock().acquire(OnDrop::Release).await?;
         yield_now().await;
-        lock().acquire().await.unwrap_err();
+        lock().acquire(OnDrop::Release).await.unwrap_err();
         panic!("on purpose")
     }
     let (events, _installed) = Recorder::install();

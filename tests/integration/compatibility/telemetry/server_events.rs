@@ -4,7 +4,7 @@ use std::future::ready;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{Credentials, LockManager, Tls};
+use lock_runtime::{Credentials, LockManager, OnDrop, Tls};
 use tests::events::{self, Recorder};
 use tests::free_port;
 use tests::managers::{patient, patient_behind_a_proxy};
@@ -36,6 +36,7 @@ async fn server_events_keep_their_names_and_fields() {
         locks
             .lock(key, TTL)
             .wait(Duration::from_millis(500))
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err();
     }
@@ -44,7 +45,10 @@ async fn server_events_keep_their_names_and_fields() {
 
     let [renewed, released] =
         ["renewed", "released"].map(|key| locks.lock(key, Duration::from_secs(3)));
-    let (renewed, released) = (renewed.renew().await.unwrap(), released.await.unwrap());
+    let (renewed, released) = (
+        renewed.renew().acquire(OnDrop::Release).await.unwrap(),
+        released.acquire(OnDrop::Release).await.unwrap(),
+    );
     server.kill().await;
     tokio::join!(renewed.lost(), released.release());
     assert_event(
@@ -99,6 +103,7 @@ async fn rejected_release_keeps_its_event() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
     let guard = locks
         .lock("order:1", Duration::from_secs(600))
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     proxy.every_where(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::Tls;
+use lock_runtime::{OnDrop, Tls};
 use tests::cluster::start_single;
 use tests::free_port;
 use tests::managers::patient;
@@ -123,6 +123,7 @@ async fn urls_of_several_servers_still_connect() {
     let locks = patient().connect(&url).await.unwrap();
     let _guard = locks
         .lock("order:1", Duration::from_secs(600))
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let mut holders = 0;

@@ -6,7 +6,7 @@ use std::sync::{LazyLock, OnceLock};
 
 use actix_web::{HttpResponse, web};
 use futures_util::{StreamExt as _, stream};
-use lock_runtime::{LockError, redis_lock};
+use lock_runtime::{LockError, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::process::ran_in_separate_process;
 use tests::{PATIENCE, eventually};
@@ -41,7 +41,10 @@ async fn feed(has_heartbeats: web::Path<bool>) -> Result<HttpResponse, LockError
     WORKER.get_or_init(Handle::current);
     let locks = LockManager::current().unwrap();
     let lock = locks.lock("feed", Duration::from_secs(30));
-    let guard = lock.max_hold(Duration::from_secs(3600)).acquire().await?;
+    let guard = lock
+        .max_hold(Duration::from_secs(3600))
+        .acquire(OnDrop::Release)
+        .await?;
     let heartbeats = stream::repeat(":\n\n").then(async |comment| {
         tokio::time::sleep(Duration::from_secs(1)).await;
         comment

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use lock_runtime::{
-    Holder, KeyFault, LockError, LockErrorKind, LockManager, OptionFault, StoreError,
+    Holder, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
     StoreErrorKind, redis, redis_lock,
 };
 use tests::managers::patient;
@@ -17,6 +17,7 @@ async fn clone_has_the_same_kind_key_and_message() {
     let error = manager_with_held_lock()
         .await
         .lock("order:7", TTL)
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     let clone = error.clone();
@@ -39,7 +40,12 @@ async fn retry_after_is_the_holders_remaining_ttl() {
         .await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let short = Duration::from_millis(30);
-    let error = locks.lock("order:7", TTL).wait(short).await.unwrap_err();
+    let error = locks
+        .lock("order:7", TTL)
+        .wait(short)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let after = error
         .retry_after()
         .expect("a waiting call learns the remaining ttl");
@@ -49,7 +55,11 @@ async fn retry_after_is_the_holders_remaining_ttl() {
     server
         .set_px("lock:order:8", "another holder", 30_000)
         .await;
-    let error = locks.lock("order:8", TTL).await.unwrap_err();
+    let error = locks
+        .lock("order:8", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(
         (error.kind(), error.retry_after()),
         (LockErrorKind::Busy, None)
@@ -88,7 +98,11 @@ async fn busy_error_reports_the_holder_and_whether_its_work_is_done() {
                 .is_some_and(|left| left > TTL / 4 && left <= TTL)
         );
     }
-    let running = others.lock("payment:8", TTL).acquire().await.unwrap();
+    let running = others
+        .lock("payment:8", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let error = pay(&ours, 8).await.unwrap_err();
     assert_eq!(error.holder().map(Holder::token), Some(running.token()));
     assert!(!error.is_done());
@@ -96,11 +110,16 @@ async fn busy_error_reports_the_holder_and_whether_its_work_is_done() {
     let error = ours
         .lock("payment:8", TTL)
         .wait(Duration::from_nanos(1))
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert_eq!(error.holder().map(Holder::token), Some(running.token()));
     // If the holder uses the same manager, the error names it without a request to Redis.
-    let error = others.lock("payment:8", TTL).await.unwrap_err();
+    let error = others
+        .lock("payment:8", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.holder().map(Holder::token), Some(running.token()));
 }
 
@@ -154,7 +173,7 @@ async fn busy_error_describes_a_stored_value_that_is_not_a_lock() {
             locks.lock(key, TTL).permits(3).wait(short),
             locks.lock_all([key, "order:6"], TTL),
         ] {
-            let error = request.await.unwrap_err();
+            let error = request.acquire(OnDrop::Release).await.unwrap_err();
             assert!(
                 error.is_busy() && error.to_string().ends_with(&**text),
                 "{error}"
@@ -166,7 +185,12 @@ async fn busy_error_describes_a_stored_value_that_is_not_a_lock() {
             );
         }
     }
-    let error = locks.lock("order:9", TTL).shared().await.unwrap_err();
+    let error = locks
+        .lock("order:9", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(
         error
             .to_string()
@@ -179,10 +203,25 @@ async fn busy_error_describes_a_stored_value_that_is_not_a_lock() {
     server
         .set_px("lock:order:10", "another holder", 60_000)
         .await;
-    let error = locks.lock("order:10", TTL).wait(short).await.unwrap_err();
+    let error = locks
+        .lock("order:10", TTL)
+        .wait(short)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(error.to_string().ends_with(" ms)"), "{error}");
-    let _reader = locks.lock("doc", TTL).shared().await.unwrap();
-    let error = locks.lock("doc", TTL).wait(short).await.unwrap_err();
+    let _reader = locks
+        .lock("doc", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let error = locks
+        .lock("doc", TTL)
+        .wait(short)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(error.to_string().ends_with(" ms)"), "{error}");
 }
 
@@ -193,7 +232,11 @@ async fn source_chain_reaches_the_redis_error() {
     server
         .call::<()>(&["CONFIG", "SET", "maxmemory", "1"])
         .await;
-    let error = locks.lock("order:7", TTL).await.unwrap_err();
+    let error = locks
+        .lock("order:7", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     let store = error
         .source()
         .and_then(|source| source.downcast_ref::<StoreError>());
@@ -202,9 +245,17 @@ async fn source_chain_reaches_the_redis_error() {
         .and_then(Error::source)
         .and_then(|source| source.downcast_ref::<redis::RedisError>());
     assert_eq!(redis.and_then(redis::RedisError::code), Some("OOM"));
-    let error = locks.lock("", TTL).await.unwrap_err();
+    let error = locks
+        .lock("", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(error.source().is_some_and(<dyn Error>::is::<KeyFault>));
-    let error = locks.lock("order:7", Duration::ZERO).await.unwrap_err();
+    let error = locks
+        .lock("order:7", Duration::ZERO)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(error.source().is_some_and(<dyn Error>::is::<OptionFault>));
 }
 
@@ -216,8 +267,16 @@ async fn combining_shared_and_permits_fails_with_an_error_that_names_both() {
         locks.lock("doc", TTL).shared().permits(3),
         locks.lock("doc", TTL).permits(3).shared(),
     ] {
-        let error = request.await.unwrap_err();
+        let error = request.acquire(OnDrop::Release).await.unwrap_err();
         assert_eq!(error.option_fault(), Some(OptionFault::SharedAndPermits));
     }
-    drop(locks.lock("doc", TTL).permits(2).permits(3).await.unwrap());
+    drop(
+        locks
+            .lock("doc", TTL)
+            .permits(2)
+            .permits(3)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+    );
 }

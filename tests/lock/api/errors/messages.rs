@@ -4,8 +4,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use lock_runtime::{
-    KeyFault, LockError, LockErrorKind, LockManager, OptionFault, StoreError, StoreErrorKind,
-    redis_lock,
+    KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
+    StoreErrorKind, redis_lock,
 };
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
@@ -173,7 +173,7 @@ async fn overflowing_max_hold_means_no_limit() {
         let guard = locks
             .lock("order:7", years(10))
             .max_hold(limit)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         guard.release().await;
@@ -182,7 +182,7 @@ async fn overflowing_max_hold_means_no_limit() {
     let too_short = locks
         .lock("order:7", years(10))
         .max_hold(years(10))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert!(
@@ -213,7 +213,11 @@ async fn long_server_reply_is_truncated() {
     ];
     for (fault, kind, beginning) in replies {
         proxy.next("SET", fault);
-        let error = locks.lock("order:7", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:7", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         let Some(cause) = error.store_error() else {
             panic!("{}", error.to_string().len())
         };
@@ -245,14 +249,19 @@ async fn fenced_key_with_a_stray_brace_is_rejected() {
         .flat_map(|locks| ["a}b", "{}x", "}{x", "a}b{x", "{}x{y}"].map(|key| (locks, key)))
         .chain([(&by_prefix, "x")]);
     for (locks, key) in cases {
-        let error = locks.lock(key, TTL).fenced().acquire().await.unwrap_err();
+        let error = locks
+            .lock(key, TTL)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(error.kind() == LockErrorKind::InvalidKey, "{error}");
         assert!(error.to_string().contains("`}`"), "{error}");
         assert_eq!(proxy.take_commands(), [], "{key}");
         // Without `fenced`, the key is accepted, because no counter has to share its slot.
         locks
             .lock(key, TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -260,7 +269,12 @@ async fn fenced_key_with_a_stray_brace_is_rejected() {
         drop(proxy.take_commands());
     }
     for key in ["x", "{x}", "a{x}b", "{{x}}", "a}{x}", "{x", "{x}}"] {
-        let guard = managers[0].lock(key, TTL).fenced().acquire().await.unwrap();
+        let guard = managers[0]
+            .lock(key, TTL)
+            .fenced()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert!(guard.fence().is_some());
         guard.release().await;
     }
@@ -391,7 +405,7 @@ async fn guard_api_error_names_the_call_site() {
     let locks = manager_with_held_lock().await;
     let call_site = |line: u32| format!("{}:{line}", file!());
 
-    let call = locks.lock("order:7", TTL).acquire();
+    let call = locks.lock("order:7", TTL).acquire(OnDrop::Release);
     let line = line!() - 1;
     let error = call.await.unwrap_err();
     assert_eq!(error.key(), Some("lock:order:7"));
@@ -411,7 +425,11 @@ async fn guard_api_error_names_the_call_site() {
             "the key is longer than 1024 bytes",
         ),
     ] {
-        let error = locks.lock(key, TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock(key, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         let Some(fault) = error.key_fault() else {
             panic!("{error}")
         };

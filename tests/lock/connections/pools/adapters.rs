@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, LockManagerBuilder, ReleaseOutcome};
+use lock_runtime::{LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
@@ -15,11 +15,16 @@ fn builder() -> LockManagerBuilder {
 /// Checks that a lock excludes another manager, is renewed and is released.
 async fn assert_lock_works(server: &RedisServer, locks: LockManager) {
     let other = builder().build_on(server.connection().await);
-    let guard = locks.lock("order:1", TTL).renew().acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(
         other
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
@@ -78,7 +83,7 @@ async fn exhausted_bb8_pool_makes_the_lock_unavailable() {
     assert!(
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_unavailable()

@@ -1,7 +1,7 @@
 //! Which server certificates are accepted: the use of the system's root certificates, and host name
 //! checks for servers that Sentinel or Cluster announces by IP address.
 
-use lock_runtime::{LockManager, LockManagerBuilder};
+use lock_runtime::{LockManager, LockManagerBuilder, OnDrop};
 use tests::process::{ONE_TEST_PASSED, Process, is_alone};
 use tests::temp_dir;
 
@@ -11,7 +11,7 @@ pub(super) async fn lock_and_release(locks: &LockManager, key: &str) {
     assert_eq!(
         locks
             .lock(key, TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -152,11 +152,15 @@ async fn assert_new_root_is_trusted(old_root: &str, authority: &Authority) {
     let client = authority.certificate(&["client"]);
     let builder = patient().tls(Tls::new().client_pem(client.pem, client.key));
     let locks = builder.connect_lazy(&server.url()).unwrap();
-    let error = locks.lock("a", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
 
     set_system_root(authority);
     eventually("the manager connects", PATIENCE, async || {
-        locks.lock("a", TTL).acquire().await.is_ok()
+        locks.lock("a", TTL).acquire(OnDrop::Release).await.is_ok()
     })
     .await;
     assert_mentions(&error, &["if the server uses a private CA"]);
@@ -178,12 +182,16 @@ async fn expired_certificate_does_not_cause_the_roots_to_be_read_again() {
     let url = format!("rediss://127.0.0.1:{}", proxy.port());
     let locks = builder.connect_lazy(&url).unwrap();
     set_system_root(&Authority::new());
-    let error = locks.lock("a", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_mentions(&error, &["expired"]);
 
     proxy.set_target(renewed.port);
     eventually("the manager connects", PATIENCE, async || {
-        locks.lock("a", TTL).acquire().await.is_ok()
+        locks.lock("a", TTL).acquire(OnDrop::Release).await.is_ok()
     })
     .await;
 }
@@ -198,7 +206,11 @@ async fn primary_announced_by_ip_may_use_a_certificate_for_the_url_host() {
         .connect(&url)
         .await
         .unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(
         set.servers()[0].get(guard.key()).await.as_deref(),
         Some(guard.token())

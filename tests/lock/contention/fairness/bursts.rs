@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockManager, LockRequest};
+use lock_runtime::{LockManager, LockRequest, OnDrop};
 use tests::managers::patient;
 use tests::proxy::{Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -51,6 +51,7 @@ fn keep_ordering(
         async move {
             for id in 0..u32::MAX {
                 let guard = order(&locks, format!("order:{process}:{task}:{id}"))
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap();
                 log.lock().unwrap().push(letter(process));
@@ -130,7 +131,7 @@ async fn assert_quiet_process_is_served(
     let _orders = keep_ordering(busy, 0, order, body, release, &log);
     wait_for_bodies(&log, 1).await;
     tokio::select! {
-        guard = order(quiet, "order:quiet".to_owned()).acquire() => drop(guard.unwrap()),
+        guard = order(quiet, "order:quiet".to_owned()).acquire(OnDrop::Release) => drop(guard.unwrap()),
         () = wait_for_bodies(&log, bodies) => panic!("{release:?}: the quiet process starves"),
     }
     println!("served after {} bodies", log.lock().unwrap().len());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use lock_runtime::{LockError, LockGuard, LockManager, OnLost, ReleaseOutcome};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, OnLost, ReleaseOutcome};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
@@ -45,11 +45,17 @@ fn operation(
             Ok::<_, LockError>(())
         };
         match kind {
-            0 => drop(locks.lock(free, TTL).acquire().await),
+            0 => drop(locks.lock(free, TTL).acquire(OnDrop::Release).await),
             1 => drop(waiting(&free).run(body).await),
             2 => drop(waiting(&free).on_lost(OnLost::Cancel).run(body).await),
-            3 | 4 => drop(waiting(&busy).acquire().await),
-            5 => drop(locks.lock_all([free, busy], TTL).wait(TTL).acquire().await),
+            3 | 4 => drop(waiting(&busy).acquire(OnDrop::Release).await),
+            5 => drop(
+                locks
+                    .lock_all([free, busy], TTL)
+                    .wait(TTL)
+                    .acquire(OnDrop::Release)
+                    .await,
+            ),
             6 => drop(locks.inspect(&busy).await),
             7 => drop(locks.list(busy).await),
             8 => drop(locks.remove(&busy, "another token").await),
@@ -147,7 +153,12 @@ impl Process {
         };
         let renewed_lease = async {
             let lock = locks.lock(format!("{name}:renewed"), RENEWED_TTL);
-            let guard = lock.wait(PATIENCE).renew().acquire().await.expect(name);
+            let guard = lock
+                .wait(PATIENCE)
+                .renew()
+                .acquire(OnDrop::Release)
+                .await
+                .expect(name);
             let mut remaining = guard.remaining();
             eventually(
                 format!("{name}: the lease is renewed"),
@@ -170,7 +181,7 @@ impl Process {
 async fn acquire_eventually(locks: &LockManager, key: &str) -> LockGuard {
     let mut guard = None;
     eventually(format!("{key} is acquired"), PATIENCE, async || {
-        guard = locks.lock(key, TTL).acquire().await.ok();
+        guard = locks.lock(key, TTL).acquire(OnDrop::Release).await.ok();
         guard.is_some()
     })
     .await;

@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Flow, Proxy};
@@ -62,7 +62,11 @@ async fn waiter_is_served_while_a_stream_is_not_polled() {
 #[tokio::test]
 async fn waiter_is_served_while_a_pinned_lost_is_not_polled() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks.lock("leader", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("leader", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let mut lost = pin!(guard.lost());
     park_before_reply(&proxy, lost.as_mut()).await;
     proxy.release();
@@ -78,8 +82,16 @@ async fn waiter_is_served_while_a_pinned_lost_is_not_polled() {
 #[tokio::test]
 async fn tracking_is_requested_again_after_a_temporary_error() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    let leader = locks.lock("leader", TTL).acquire().await.unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let leader = locks
+        .lock("leader", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let loading = b"-LOADING Redis is loading the dataset in memory\r\n";
     proxy.next_where(is_tracking, Fault::ReplaceReply(loading.to_vec()));
     proxy.replies(Flow::Hold);
@@ -101,8 +113,16 @@ async fn tracking_is_requested_again_after_a_temporary_error() {
 #[tokio::test]
 async fn caller_continues_without_tracking_if_the_reply_is_late() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let leader = locks.lock("leader", TTL).acquire().await.unwrap();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let leader = locks
+        .lock("leader", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let _clock = freeze_clock();
     let mut parked = pin!(leader.lost());
     park_before_reply(&proxy, parked.as_mut()).await;

@@ -1,5 +1,6 @@
 //! The wait queue in a Cluster, where every node forwards the messages published on other nodes.
 
+use lock_runtime::OnDrop;
 use tests::clients::Connection;
 use tests::cluster::{ClusterSet, Proxies, slot_of};
 use tests::proxy::Command;
@@ -31,7 +32,11 @@ async fn waiter_claims_its_reservation_with_one_request() {
     let cluster = ClusterSet::start_small().await;
     let [(_holder_proxies, one), (proxies, other)] = two(&cluster).await;
     let node = cluster.owner_of(KEY).await;
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiter = spawn_waiter(&other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.call::<i64>(&["LLEN", QUEUE]).await == 1
@@ -40,7 +45,13 @@ async fn waiter_claims_its_reservation_with_one_request() {
     // Make a round trip on the holder's connection with another key in the same slot, so that the
     // holder has received the notification about the waiter. Changing the lock itself would make
     // the waiter retry.
-    release(one.lock(format!("{{{KEY}}}"), TTL).acquire().await.unwrap()).await;
+    release(
+        one.lock(format!("{{{KEY}}}"), TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+    )
+    .await;
     sent(&proxies, QUEUE);
     release(held).await;
     let guard = waiter.await.unwrap().unwrap();
@@ -67,7 +78,11 @@ async fn reservation_message_from_another_node_is_ignored() {
         .iter()
         .find(|other| other.port() != node.port())
         .unwrap();
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiter = spawn_waiter(&other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.call::<i64>(&["LLEN", QUEUE]).await == 1
@@ -144,7 +159,12 @@ async fn cluster_that_hides_its_node_ids_causes_one_warning() {
 async fn key_with_unbalanced_hash_tag_has_no_queue() {
     let cluster = ClusterSet::start_small().await;
     let [(_holder_proxies, one), (proxies, other)] = two(&cluster).await;
-    let take = |locks: &LockManager| locks.lock("x}y", TTL).wait(PATIENCE).acquire();
+    let take = |locks: &LockManager| {
+        locks
+            .lock("x}y", TTL)
+            .wait(PATIENCE)
+            .acquire(OnDrop::Release)
+    };
     let held = take(&one).await.unwrap();
     let waiter = tokio::spawn(take(&other));
     let is_attempt = |command: &Command| command.is_script_on("lock:x}y");
@@ -196,7 +216,11 @@ async fn is_broadcast(
 ) -> bool {
     let [(_, one), (_, other)] = both;
     let node = cluster.owner_of(KEY).await;
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiter = spawn_waiter(other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.exists(QUEUE).await
@@ -205,7 +229,13 @@ async fn is_broadcast(
     ready.await;
     // Make a round trip on the holder's connection, so that the holder has received the
     // notification that the other process is waiting.
-    release(one.lock(format!("{{{KEY}}}"), TTL).acquire().await.unwrap()).await;
+    release(
+        one.lock(format!("{{{KEY}}}"), TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+    )
+    .await;
     let before = forwarded_messages(node).await;
     release(held).await;
     let guard = waiter.await.unwrap().unwrap();
@@ -243,13 +273,19 @@ async fn key_with_a_line_break_is_handed_off_without_a_shard_channel() {
     let node = cluster.owner_of(KEY).await;
     // Both keys are in one slot, so their subscriptions would be sent in this order.
     for key in [TWO_LINES, "plain"].map(|name| format!("{{{KEY}}}:{name}")) {
-        let held = one.lock(&*key, TTL).acquire().await.unwrap();
+        let held = one.lock(&*key, TTL).acquire(OnDrop::Release).await.unwrap();
         let queue = format!("queue:{}", held.key());
-        let (guard, ()) = tokio::join!(other.lock(&*key, TTL).wait(PATIENCE).acquire(), async {
-            let is_queued = async || node.exists(&queue).await;
-            eventually("the waiter is queued", PATIENCE, is_queued).await;
-            release(held).await;
-        });
+        let (guard, ()) = tokio::join!(
+            other
+                .lock(&*key, TTL)
+                .wait(PATIENCE)
+                .acquire(OnDrop::Release),
+            async {
+                let is_queued = async || node.exists(&queue).await;
+                eventually("the waiter is queued", PATIENCE, is_queued).await;
+                release(held).await;
+            }
+        );
         release(guard.unwrap()).await;
     }
     let subscriptions = || {
@@ -270,7 +306,11 @@ async fn shard_channel_message_makes_the_waiter_send_a_claim() {
     let cluster = ClusterSet::start_small().await;
     let [(_holder_proxies, one), (proxies, other)] = two(&cluster).await;
     let node = cluster.owner_of(KEY).await;
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiter = spawn_waiter(&other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.exists(QUEUE).await
@@ -312,7 +352,11 @@ async fn unsubscribe_message_after_slot_migration_is_not_mistaken_for_a_reply() 
         .iter()
         .find(|node| node.port() != here.port())
         .unwrap();
-    let held = one.lock("order:1", TTL).acquire().await.unwrap();
+    let held = one
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let waiter = spawn_waiter(&other);
     let listens = proxies
         .for_node(here)
@@ -361,7 +405,14 @@ async fn waiter_does_not_subscribe_if_its_new_connection_reaches_a_different_nod
     let both = two(&cluster).await;
     let [_, (proxies, other)] = &both;
     let proxy = proxies.for_node(cluster.owner_of(KEY).await);
-    release(other.lock("order:1", TTL).acquire().await.unwrap()).await;
+    release(
+        other
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+    )
+    .await;
     drop(proxy.take_commands());
     // Fake the node ID in every `CLUSTER` reply, not only the next one, because the library's
     // background thread also opens a connection.

@@ -1,12 +1,19 @@
 //! A queue lasts as long as its waiters renew their entries (guarantees 5 and 10).
 
+use lock_runtime::OnDrop;
+
 use super::*;
 
 /// How long an entry in the wait queue lasts unless its waiter renews it.
 const ENTRY_LIFE: Duration = Duration::from_secs(2);
 
 fn spawn_waiter_with_wait(locks: &LockManager, wait: Duration) -> Waiter {
-    tokio::spawn(locks.lock("order:1", TTL * 2).wait(wait).acquire())
+    tokio::spawn(
+        locks
+            .lock("order:1", TTL * 2)
+            .wait(wait)
+            .acquire(OnDrop::Release),
+    )
 }
 
 async fn first_entry(server: &RedisServer) -> String {

@@ -1,6 +1,7 @@
 //! The wait queue under faults. Despite lost, late or duplicate messages and data loss, exactly one
 //! waiter gets the lock next.
 
+use lock_runtime::OnDrop;
 use tests::proxy::Command;
 
 use super::*;
@@ -527,7 +528,11 @@ async fn waiter_is_served_after_its_connection_is_replaced() {
         if is_granted {
             release(held.take().unwrap()).await;
         }
-        while let Err(error) = two.locks[1].lock("another", TTL).acquire().await {
+        while let Err(error) = two.locks[1]
+            .lock("another", TTL)
+            .acquire(OnDrop::Release)
+            .await
+        {
             assert!(error.is_unavailable(), "{error}");
         }
         if let Some(held) = held {

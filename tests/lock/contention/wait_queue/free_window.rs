@@ -2,7 +2,7 @@
 //! reservation, or else in a timed window (guarantee 10).
 
 use futures_util::future::join_all;
-use lock_runtime::LockRequest;
+use lock_runtime::{LockRequest, OnDrop};
 use tests::cluster::ClusterSet;
 use tests::stopwatch::Stopwatch;
 
@@ -62,7 +62,7 @@ impl Scene<'_> {
     async fn waiter(&self, request: LockRequest) -> Waiter {
         let length = async || self.node.call::<i64>(&["LLEN", QUEUE]).await;
         let before = length().await;
-        let waiter = tokio::spawn(request.wait(TTL).acquire());
+        let waiter = tokio::spawn(request.wait(TTL).acquire(OnDrop::Release));
         eventually("the caller is queued", PATIENCE, async || {
             length().await > before
         })
@@ -76,7 +76,7 @@ impl Scene<'_> {
     ///
     /// On a busy machine that release may begin another window, which reserves nothing either.
     async fn open_gap(&self, behind: Vec<LockRequest>) -> (Waiter, Vec<Waiter>) {
-        let held = request(&self.other).await.unwrap();
+        let held = request(&self.other).acquire(OnDrop::Release).await.unwrap();
         let starter = self.waiter(request(&self.starter)).await;
         receive_notifications(&self.other).await;
         release(held).await;
@@ -115,7 +115,10 @@ async fn receive_notifications(locks: &LockManager) {
 async fn caller_that_wins_the_gap_reserves_the_lock_for_the_first_waiter() {
     on_each_topology(async |scene| {
         let (first, _) = scene.open_gap(Vec::new()).await;
-        let winner = request(&scene.other).await.expect("nothing is reserved");
+        let winner = request(&scene.other)
+            .acquire(OnDrop::Release)
+            .await
+            .expect("nothing is reserved");
         let monitor = Monitor::attach(scene.node);
         scene.resume_first();
         monitor
@@ -179,7 +182,10 @@ async fn readers_do_not_overtake_a_writer_in_the_gap() {
     on_each_topology(async |scene| {
         let reader = |locks| request(locks).shared();
         let (writer, behind) = scene.open_gap(vec![reader(&scene.other)]).await;
-        let error = reader(&scene.holder).await.unwrap_err();
+        let error = reader(&scene.holder)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("earlier waiter"), "{error}");
         scene.resume_first();
         let writing = writer.await.unwrap().unwrap();
@@ -206,8 +212,9 @@ async fn crowd_without_wait_does_not_starve_waiters() {
         let mut own = 0;
         while !is_over() {
             let request = request(&six.locks[process]).wait(TTL * u32::from(waits));
-            let Some(guard) = request.try_acquire().await.unwrap() else {
-                continue;
+            let guard = match request.acquire(OnDrop::Release).await {
+                Err(error) if error.is_busy() => continue,
+                result => result.unwrap(),
             };
             own += 1;
             bodies.update(|bodies| bodies + 1);
@@ -241,8 +248,8 @@ async fn window_after_release_on_another_runtime(has_rival: bool) -> Duration {
         .enable_all()
         .build()
         .unwrap();
-    let held = request(others).await.unwrap();
-    let holder = runtime.spawn(request(ours).wait(TTL).acquire());
+    let held = request(others).acquire(OnDrop::Release).await.unwrap();
+    let holder = runtime.spawn(request(ours).wait(TTL).acquire(OnDrop::Release));
     two.queued(1).await;
     two.receive_notifications(1).await;
     release(held).await;

@@ -1,6 +1,6 @@
 //! Releases that do not hand the lock on, although another process waits.
 
-use lock_runtime::redis_lock;
+use lock_runtime::{OnDrop, redis_lock};
 use tests::poll::poll_once;
 use tokio::sync::oneshot;
 
@@ -17,11 +17,11 @@ async fn waiter_gets_the_lock_if_the_holder_releases_before_learning_of_it() {
         two.locks[process]
             .lock("order:1", TTL * 20)
             .wait(TTL * 20)
-            .acquire()
+            .acquire(OnDrop::Release)
     };
     let held = two.locks[0]
         .lock("order:1", TTL * 20)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     two.proxies[0].replies(Flow::Hold);
@@ -101,9 +101,14 @@ async fn waiter_notices_the_release_of_a_cart_that_has_replaced_a_reservation() 
     let three = Processes::<3>::patient().await;
     let monitor = Monitor::attach(&three.server);
     let held = three.held().await;
-    let mut cancelled = Box::pin(three.locks[1].lock("order:1", TTL).wait(TTL).acquire());
+    let mut cancelled = Box::pin(
+        three.locks[1]
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     let cart = three.locks[1].lock_all(["order:1", "stock:1"], TTL);
-    let mut cart = Box::pin(cart.wait(TTL).acquire());
+    let mut cart = Box::pin(cart.wait(TTL).acquire(OnDrop::Release));
     let queue_behind = async {
         three.queued(1).await;
         assert!(poll_once(cart.as_mut()).is_pending());

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lock_runtime::OnDrop;
 use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, Value};
 use tests::history::Mode;
@@ -345,7 +346,15 @@ impl Run {
 async fn queue_script() -> (RedisServer, String) {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     server.call::<()>(&["SCRIPT", "FLUSH"]).await;
-    release(locks.lock("order:1", TTL).shared().acquire().await.unwrap()).await;
+    release(
+        locks
+            .lock("order:1", TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap(),
+    )
+    .await;
     let upload = proxy.wait_for_where(|command| command.is("EVAL") && command.is_script_on(QUEUE));
     let script = upload.await.words().remove(1);
     (server, script)

@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use rustix::time::{ClockId, clock_gettime};
 use tests::poll::poll_once;
 use tests::process::one_at_a_time;
@@ -26,15 +26,24 @@ async fn burst_of_calls_without_wait_is_rejected_in_linear_time() {
     let locks = LockManager::builder()
         .response_timeout(TTL)
         .build_in_memory();
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
-    let mut head = pin!(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let mut head = pin!(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release)
+    );
     assert!(poll_once(head.as_mut()).is_pending());
     // The release makes the waiter first in the local queue. The result of its attempt is not
     // known yet.
     guard.release().await;
     let began = thread_cpu_time();
     let mut burst: Vec<_> = (0..8_000)
-        .map(|_| Box::pin(locks.lock("order:1", TTL).acquire()))
+        .map(|_| Box::pin(locks.lock("order:1", TTL).acquire(OnDrop::Release)))
         .collect();
     for call in &mut burst {
         assert!(poll_once(call.as_mut()).is_pending());

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use lock_runtime::OnDrop;
 use tests::managers::{patient, patient_behind_a_proxy};
 
 use super::{about_locks, held_elsewhere_for, spawn_waiter, wait_until_asleep};
@@ -33,7 +34,7 @@ async fn each_renewal_by_the_holder_costs_a_waiter_at_most_two_commands() {
     let holder = elsewhere
         .lock("order:1", LEASE)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let waiter = spawn_waiter(&locks, Duration::from_secs(30));

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, ReleaseOutcome};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -26,7 +26,7 @@ async fn assert_fifo(locks: &LockManager) {
             let guard = locks
                 .lock("order:1", TTL)
                 .wait(Duration::from_secs(20))
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap();
             served.lock().unwrap().push(n);
@@ -163,7 +163,11 @@ async fn expired_local_holder_does_not_block_waiters() {
     const LEASE: Duration = Duration::from_secs(3);
     let check = async |locks: &LockManager| {
         let requested = Instant::now();
-        let stuck = locks.lock("order:1", LEASE).acquire().await.unwrap();
+        let stuck = locks
+            .lock("order:1", LEASE)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let (guard, granted) = spawn_waiter(locks, Duration::from_secs(20))
             .await
             .unwrap()
@@ -175,7 +179,11 @@ async fn expired_local_holder_does_not_block_waiters() {
         assert!(take(locks).await.unwrap_err().is_busy());
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
 
-        let stuck = locks.lock("order:1", LEASE).acquire().await.unwrap();
+        let stuck = locks
+            .lock("order:1", LEASE)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         tokio::time::sleep(LEASE + Duration::from_millis(50)).await;
         take(locks)
             .await
@@ -198,7 +206,7 @@ async fn all_waiters_acquire_after_a_period_of_refused_connections() {
         let guard = locks
             .lock("order:1", TTL)
             .wait(Duration::from_secs(60))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await?;
         Ok::<_, lock_runtime::LockError>(guard.release().await)
     };
@@ -214,7 +222,7 @@ async fn all_waiters_acquire_after_a_period_of_refused_connections() {
         async || {
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap_err()
                 .is_unavailable()

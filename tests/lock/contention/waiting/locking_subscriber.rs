@@ -4,7 +4,7 @@
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::PATIENCE;
 use tracing::{Dispatch, Event, Subscriber};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -19,7 +19,7 @@ struct LockingLayer {
 
 impl<S: Subscriber> Layer<S> for LockingLayer {
     fn on_event(&self, event: &Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
-        let mut call = Box::pin(self.locks.lock("order:1", TTL).acquire());
+        let mut call = Box::pin(self.locks.lock("order:1", TTL).acquire(OnDrop::Release));
         drop(call.as_mut().poll(&mut Context::from_waker(Waker::noop())));
         let mut outcome = String::new();
         event.record(
@@ -57,7 +57,7 @@ fn tracing_subscriber_that_locks_on_a_max_hold_event_does_not_deadlock() {
                     .lock("order:1", ttl)
                     .renew()
                     .max_hold(most)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap();
                 let guard = spawn_waiter(&locks, Duration::from_secs(10))

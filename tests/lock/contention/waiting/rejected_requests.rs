@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, StoreErrorKind};
+use lock_runtime::{LockError, LockManager, OnDrop, StoreErrorKind};
 use tests::PATIENCE;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
@@ -17,7 +17,7 @@ async fn queue_behind_rejected(
     first: lock_runtime::LockRequest,
 ) -> (LockError, Vec<Waiter>) {
     let held = take(locks).await.unwrap();
-    let first = tokio::spawn(first.acquire());
+    let first = tokio::spawn(first.acquire(OnDrop::Release));
     tokio::task::yield_now().await;
     let others = (0..3).map(|_| spawn_waiter(locks, PATIENCE)).collect();
     tokio::task::yield_now().await;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::events::enable_callsites;
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
@@ -149,7 +149,7 @@ async fn caller_is_served_while_a_background_release_is_logged() {
     let mut holder = LoggedCall::start("released", &locks, async |locks| {
         drop(take(locks).await.unwrap());
         // Writes the release, and keeps the runtime driven for its reply.
-        let other = locks.lock("order:2", TTL).acquire().await;
+        let other = locks.lock("order:2", TTL).acquire(OnDrop::Release).await;
         other.unwrap().release().await;
     });
     proxy

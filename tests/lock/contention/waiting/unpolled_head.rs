@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::monitor::Monitor;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -20,7 +20,12 @@ const WAIT: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn head(locks: &LockManager) -> Head {
-    Box::pin(locks.lock("order:1", TTL).wait(WAIT).acquire())
+    Box::pin(
+        locks
+            .lock("order:1", TTL)
+            .wait(WAIT)
+            .acquire(OnDrop::Release),
+    )
 }
 
 /// Polls the future once.
@@ -224,7 +229,7 @@ async fn overtaken_first_waiter_keeps_its_queue_position() {
     let held = locks
         .lock("order:1", TTL)
         .hold_at_least(kept)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     held.release().await;
@@ -269,7 +274,7 @@ async fn unpolled_first_waiter_does_not_delay_the_next() {
     locks
         .lock("order:1", TTL)
         .hold_at_least(kept)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -297,13 +302,23 @@ async fn unpolled_multi_key_caller_blocks_no_key() {
     let locks = LockManager::in_memory();
     let both = || locks.lock_all(["order:1", "order:2"], TTL).wait(WAIT);
     let one = |key: &str| locks.lock(key, TTL).wait(WAIT);
-    let held = one("order:2").acquire().await.unwrap();
-    let mut parked: Head = Box::pin(both().acquire());
+    let held = one("order:2").acquire(OnDrop::Release).await.unwrap();
+    let mut parked: Head = Box::pin(both().acquire(OnDrop::Release));
     assert!(poll(&mut parked).is_pending());
     let began = tokio::time::Instant::now();
-    one("order:1").acquire().await.unwrap().release().await;
+    one("order:1")
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .release()
+        .await;
     held.release().await;
-    one("order:2").acquire().await.unwrap().release().await;
+    one("order:2")
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .release()
+        .await;
     assert!(
         began.elapsed() <= RESPONSE_TIMEOUT * 3,
         "{:?}",
@@ -313,7 +328,7 @@ async fn unpolled_multi_key_caller_blocks_no_key() {
     assert!(
         one("order:1")
             .wait(Duration::ZERO)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
@@ -321,7 +336,7 @@ async fn unpolled_multi_key_caller_blocks_no_key() {
     assert!(
         one("order:2")
             .wait(Duration::ZERO)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_err()
             .is_busy()
@@ -336,17 +351,22 @@ async fn multi_key_waiter_lets_the_holder_of_one_key_acquire_the_other() {
     let locks = LockManager::in_memory();
     let one = |key: &str| locks.lock(key, TTL).wait(WAIT);
     for held in [one("order:2"), one("order:2").shared()] {
-        let held = held.acquire().await.unwrap();
+        let held = held.acquire(OnDrop::Release).await.unwrap();
         let both = tokio::spawn(
             locks
                 .lock_all(["order:1", "order:2"], TTL)
                 .wait(WAIT)
-                .acquire(),
+                .acquire(OnDrop::Release),
         );
         tokio::task::yield_now().await;
         for _ in 0..5 {
             let began = tokio::time::Instant::now();
-            one("order:1").acquire().await.unwrap().release().await;
+            one("order:1")
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap()
+                .release()
+                .await;
             assert!(
                 began.elapsed() <= RESPONSE_TIMEOUT * 2,
                 "{:?}",
@@ -368,13 +388,18 @@ async fn multi_key_waiter_lets_the_holder_of_one_key_acquire_the_other() {
 #[tokio::test(start_paused = true)]
 async fn multi_key_waiters_do_not_block_each_other() {
     let locks = LockManager::in_memory();
-    let held = locks.lock("order:2", TTL).shared().acquire().await.unwrap();
+    let held = locks
+        .lock("order:2", TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let both = |wait| {
         tokio::spawn(
             locks
                 .lock_all(["order:1", "order:2"], TTL)
                 .wait(wait)
-                .acquire(),
+                .acquire(OnDrop::Release),
         )
     };
     let waiters = [both(Duration::from_millis(700)), both(WAIT), both(WAIT)];
@@ -419,7 +444,7 @@ async fn multi_key_waiter_acquires_constantly_used_keys() {
                 let guard = locks
                     .lock(key, TTL)
                     .wait(TTL * 100)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .unwrap();
                 tokio::time::sleep(Duration::from_millis(hold)).await;
@@ -431,7 +456,7 @@ async fn multi_key_waiter_acquires_constantly_used_keys() {
     let both = locks
         .lock_all(["order:1", "order:2"], TTL)
         .wait(Duration::from_secs(1));
-    both.acquire()
+    both.acquire(OnDrop::Release)
         .await
         .expect("the multi-key caller is served")
         .release()
@@ -444,13 +469,21 @@ async fn multi_key_waiter_acquires_constantly_used_keys() {
 async fn unpolled_waiter_behind_an_expired_lock_blocks_nobody() {
     let locks = LockManager::in_memory();
     let lease = Duration::from_secs(1);
-    let _expired = locks.lock("order:1", lease).acquire().await.unwrap();
-    let held = locks.lock("order:2", TTL).acquire().await.unwrap();
+    let _expired = locks
+        .lock("order:1", lease)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let held = locks
+        .lock("order:2", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let mut parked: Head = Box::pin(
         locks
             .lock_all(["order:1", "order:2"], TTL)
             .wait(WAIT)
-            .acquire(),
+            .acquire(OnDrop::Release),
     );
     assert!(poll(&mut parked).is_pending());
     let waiter = spawn_waiter(&locks, WAIT);

@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use tests::poll::poll_once;
 
 use super::TTL;
@@ -16,8 +16,17 @@ async fn unpolled_waiter_is_overtaken_after_the_response_timeout() {
         let locks = LockManager::builder()
             .response_timeout(timeout)
             .build_in_memory();
-        let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
-        let mut idle = pin!(locks.lock("order:1", TTL).wait(TTL).acquire());
+        let guard = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let mut idle = pin!(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release)
+        );
         assert!(poll_once(idle.as_mut()).is_pending());
         guard.release().await;
 
@@ -25,7 +34,7 @@ async fn unpolled_waiter_is_overtaken_after_the_response_timeout() {
         let next = locks
             .lock("order:1", TTL)
             .wait(wait)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("the lock is free");
         let took = requested.elapsed();

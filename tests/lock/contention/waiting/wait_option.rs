@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::PATIENCE;
 use tests::managers::patient;
 
@@ -38,7 +38,7 @@ async fn wait_option_may_exceed_the_ttl() {
     let guard = locks
         .lock("order:1", Duration::from_secs(3))
         .wait(PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("a wait longer than the ttl");
     // The lease must be counted from the successful attempt. Counted from the start of the

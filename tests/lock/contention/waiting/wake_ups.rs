@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::ReleaseOutcome;
+use lock_runtime::{OnDrop, ReleaseOutcome};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault, Proxy};
@@ -123,7 +123,12 @@ async fn overtaken_waiter_watches_the_new_holder() {
         .await
         .unwrap();
     let first = take(&locks).await.unwrap();
-    let mut late = Box::pin(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let mut late = Box::pin(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     // Poll the waiter for 200 ms, because a waiter starts to watch the key of a holder in its own
     // process only after 100 ms.
     let _ = tests::clock::timeout(a_while, late.as_mut()).await;
@@ -132,7 +137,7 @@ async fn overtaken_waiter_watches_the_new_holder() {
     let _second = locks
         .lock("order:1", TTL)
         .wait(TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     tests::clock::sleep(a_while).await;

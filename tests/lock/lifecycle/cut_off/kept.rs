@@ -2,6 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use lock_runtime::OnDrop;
+
 use super::*;
 
 #[test]
@@ -38,7 +40,7 @@ fn every_mode_is_kept() {
     assert_kept_in_each_owner(&KEYS_OF_EVERY_MODE, async |app| {
         let mut guards = Vec::new();
         for lock in locks_of_every_mode(&app) {
-            guards.push(lock.await?);
+            guards.push(lock.acquire(OnDrop::Release).await?);
         }
         app.write().await
     });
@@ -103,7 +105,7 @@ fn outer_guard_is_kept_after_an_inner_owner_was_dropped() {
             let work = inner.around(app, app.write_under(&app.locks, "inner"));
             let lock = app.locks.lock("outer", TTL);
             let work = async move {
-                let _guard = lock.await?;
+                let _guard = lock.acquire(OnDrop::Release).await?;
                 work.await
             };
             scope(&app.locks, attribute(work.boxed()).boxed())

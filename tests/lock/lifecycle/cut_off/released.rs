@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::select;
+use lock_runtime::OnDrop;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault};
 use tokio::sync::Notify;
@@ -13,7 +14,7 @@ use super::*;
 fn lock_with_on_cancel_release_is_released() {
     assert_kept_in_each_owner(&["kept"], async |app| {
         let lock = |key| app.locks.lock(key, TTL).release_on_cancel();
-        let _guard = lock("guard").await?;
+        let _guard = lock("guard").acquire(OnDrop::Release).await?;
         let write = app.write_under(&app.locks, "kept");
         with_release(lock("run").run(write).boxed()).await
     });
@@ -53,8 +54,18 @@ fn waiting_call_leaves_the_queue() {
             let work = async move {
                 let app = app_in_work;
                 let other_process = patient().connect(&app.server.url()).await?;
-                drop(other_process.lock("busy", TTL).await?.detach());
-                let waiter = app.second.lock("busy", TTL).wait(TTL).acquire();
+                drop(
+                    other_process
+                        .lock("busy", TTL)
+                        .acquire(OnDrop::Release)
+                        .await?
+                        .detach(),
+                );
+                let waiter = app
+                    .second
+                    .lock("busy", TTL)
+                    .wait(TTL)
+                    .acquire(OnDrop::Release);
                 let is_queued = async {
                     while !app.server.exists(QUEUE).await {}
                     app.write().await
@@ -98,7 +109,7 @@ fn guard_of_the_caller_is_released() {
             let work = owner.around(app, app.write_under(&app.locks, "kept"));
             let lock = app.locks.lock("caller", TTL);
             Box::pin(async move {
-                let _guard = lock.await?;
+                let _guard = lock.acquire(OnDrop::Release).await?;
                 work.await
             })
         });

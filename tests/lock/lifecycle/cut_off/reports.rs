@@ -4,7 +4,7 @@
 
 use std::future::pending;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::events::{Event, Recorder};
 use tokio::time::{sleep, timeout};
 
@@ -127,7 +127,7 @@ async fn calls_and_guards_inside_a_dropped_caller_with_hold_are_logged() {
     let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
     let lock = locks.lock("guard", TTL);
     let work = async move {
-        let _guard = lock.await?;
+        let _guard = lock.acquire(OnDrop::Release).await?;
         inner(hang()).await
     };
     drop_midway(&locks, outer(work.boxed())).await;
@@ -189,7 +189,11 @@ async fn waiter_and_body_that_a_protected_handler_drops_are_both_logged() {
     locked!(first, ttl = TTL);
     locked!(second, ttl = TTL, wait = TTL);
     let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
-    let held = locks.lock("second", TTL).await.unwrap();
+    let held = locks
+        .lock("second", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let handler = async {
         timeout(SECOND, first(hang())).await.unwrap_err();
         timeout(SECOND, second(hang())).await.unwrap_err();

@@ -1,6 +1,6 @@
 //! Every key of a lock counts in Redis, whether it is the first, a middle or the last one.
 
-use lock_runtime::{LockErrorKind, LockRequest, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, LockRequest, OnDrop, ReleaseOutcome};
 use tests::monitor::{Executed, Monitor};
 use tests::process::ran_in_separate_process;
 use tests::{PATIENCE, events, eventually};
@@ -23,10 +23,18 @@ async fn waiter_wakes_when_the_blocking_key_is_released() {
             server.load_scripts().await;
             let name = format!("lock:{key}");
             let held = lock_exclusive(&other_process, key).await.unwrap();
-            let busy = expect_busy(mode(locks.lock_all(KEYS, TTL)).await);
+            let busy = expect_busy(
+                mode(locks.lock_all(KEYS, TTL))
+                    .acquire(OnDrop::Release)
+                    .await,
+            );
             assert_eq!(busy.key(), Some(&*name));
             without_long_timers(async {
-                let waiter = tokio::spawn(mode(locks.lock_all(KEYS, TTL)).wait(TTL).acquire());
+                let waiter = tokio::spawn(
+                    mode(locks.lock_all(KEYS, TTL))
+                        .wait(TTL)
+                        .acquire(OnDrop::Release),
+                );
                 // `MONITOR` would not show `CLIENT TRACKING` on Redis 6.2.
                 eventually("the waiter watches its keys", PATIENCE, async || {
                     server.tracked_keys().await > 0
@@ -48,7 +56,10 @@ async fn holder_is_notified_of_the_loss_of_any_key_and_releases_the_others() {
         for key in KEYS {
             let (server, locks, _) = two_processes().await;
             server.load_scripts().await;
-            let guard = mode(locks.lock_all(KEYS, TTL)).await.unwrap();
+            let guard = mode(locks.lock_all(KEYS, TTL))
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let monitor = Monitor::attach(&server);
             let reads_last_key = |command: &Executed| {
                 (command.is("GET") || command.is("ZSCORE")) && command.args[1] == "lock:c"
@@ -74,7 +85,11 @@ async fn release_logs_the_next_holder_of_any_key() {
     let (server, locks, _) = two_processes().await;
     for key in KEYS {
         let names = KEYS.map(|name| format!("{key}:{name}"));
-        let guard = locks.lock_all(&names, TTL).await.unwrap();
+        let guard = locks
+            .lock_all(&names, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let events = events.for_key(guard.key());
         server.set(&format!("lock:{key}:{key}"), "next").await;
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
@@ -88,11 +103,26 @@ async fn release_logs_the_next_holder_of_any_key() {
 async fn reader_does_not_overtake_the_waiting_writer_of_any_key() {
     for key in KEYS {
         let (server, locks, other_process) = two_processes().await;
-        let reader = other_process.lock(key, TTL).shared().await.unwrap();
-        let writer = tokio::spawn(other_process.lock(key, TTL).wait(TTL).acquire());
+        let reader = other_process
+            .lock(key, TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let writer = tokio::spawn(
+            other_process
+                .lock(key, TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        );
         // A busy machine can let the writer's entry expire, until the writer renews it.
         eventually("the reader is rejected", PATIENCE, async || {
-            match locks.lock_all(KEYS, TTL).shared().await {
+            match locks
+                .lock_all(KEYS, TTL)
+                .shared()
+                .acquire(OnDrop::Release)
+                .await
+            {
                 Ok(guard) => {
                     guard.release().await;
                     false
@@ -112,7 +142,11 @@ async fn invalid_key_is_rejected_in_any_position() {
     let locks = lock_runtime::LockManager::in_memory();
     for invalid in KEYS {
         let keys = KEYS.map(|key| key.repeat(if key == invalid { 2_000 } else { 1 }));
-        let error = locks.lock_all(keys, TTL).await.unwrap_err();
+        let error = locks
+            .lock_all(keys, TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{invalid}");
     }
 }

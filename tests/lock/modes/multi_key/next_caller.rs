@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use lock_runtime::{
-    LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, ReleaseOutcome,
+    LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, OnDrop, ReleaseOutcome,
 };
 use tests::cluster::{ClusterSet, slot_of};
 use tests::managers::{behind_a_proxy, patient};
@@ -99,9 +99,9 @@ async fn next_request_is_sent_before_the_reply_to_the_release() {
         for keys in [&[PRODUCT][..], &[NEXT_ORDER, PRODUCT]] {
             println!("{name}, {keys:?}");
             let (proxy, locks) = connect(&server).await;
-            let holder = cart(&locks).await.unwrap();
+            let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
             let request = locks.lock_all(keys.iter().copied(), LONG * 2).wait(LONG);
-            let next = tokio::spawn(start(mode(request).acquire()));
+            let next = tokio::spawn(start(mode(request).acquire(OnDrop::Release)));
             proxy.next_where(release_of(&holder), Fault::HoldReply);
             let release = tokio::spawn(holder.release());
             eventually("the next caller has the key", PATIENCE, async || {
@@ -141,12 +141,12 @@ async fn faulty_or_cancelled_release_rejects_no_local_caller() {
             for is_cancelled in [false, true] {
                 println!("{name}, {fault:?}, cancelled: {is_cancelled}");
                 let (proxy, locks) = connect(&server).await;
-                let holder = cart(&locks).await.unwrap();
-                let next = start(mode(next_cart(&locks)).acquire());
+                let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+                let next = start(mode(next_cart(&locks)).acquire(OnDrop::Release));
                 let is_release = release_of(&holder);
                 proxy.next_where(is_release.clone(), fault.clone());
                 let release = start(holder.release());
-                let without_wait = start(mode(locks.lock(ORDER, LONG)).acquire());
+                let without_wait = start(mode(locks.lock(ORDER, LONG)).acquire(OnDrop::Release));
                 let (next, without_wait, ()) = tokio::join!(next, without_wait, async move {
                     if !is_cancelled {
                         assert_ne!(release.await, ReleaseOutcome::NotHeld);
@@ -163,8 +163,12 @@ async fn faulty_or_cancelled_release_rejects_no_local_caller() {
 /// holds the release and the commands that match `is_held`, and then gets the lock.
 async fn assert_next_caller_outlasts_timeout(is_held: fn(&Command) -> bool) {
     let (server, proxy, locks) = behind_a_proxy().await;
-    let holder = cart(&locks).await.unwrap();
-    let next = tokio::spawn(start(next_cart(&locks).wait(PATIENCE * 6).acquire()));
+    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+    let next = tokio::spawn(start(
+        next_cart(&locks)
+            .wait(PATIENCE * 6)
+            .acquire(OnDrop::Release),
+    ));
     proxy.every_where(release_of(&holder), Fault::HoldRequest);
     proxy.every_where(is_held, Fault::HoldRequest);
     assert_eq!(holder.release().await, ReleaseOutcome::Unknown);
@@ -203,12 +207,12 @@ async fn writer_follows_the_faulty_release_of_shared_keys() {
         for fault in faults() {
             println!("{name}, {fault:?}");
             let (proxy, locks) = connect(&server).await;
-            let holder = mode(cart(&locks)).await.unwrap();
-            let next = start(next_cart(&locks).acquire());
+            let holder = mode(cart(&locks)).acquire(OnDrop::Release).await.unwrap();
+            let next = start(next_cart(&locks).acquire(OnDrop::Release));
             let is_release = release_of(&holder);
             proxy.next_where(is_release.clone(), fault);
             drop(start(holder.release()));
-            let guards = tokio::join!(next, locks.lock(ORDER, LONG).acquire());
+            let guards = tokio::join!(next, locks.lock(ORDER, LONG).acquire(OnDrop::Release));
             assert!(proxy.commands().iter().any(is_release));
             assert_clean_end(&server, &locks, <[_; 2]>::from(guards)).await;
         }
@@ -222,9 +226,9 @@ async fn request_that_overtakes_the_release_waits_for_it() {
     for (name, mode) in MODES {
         println!("{name}");
         let (proxy, locks) = connect(&server).await;
-        let holder = cart(&locks).await.unwrap();
+        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
         let token = holder.token().to_owned();
-        let next = tokio::spawn(start(mode(next_cart(&locks)).acquire()));
+        let next = tokio::spawn(start(mode(next_cart(&locks)).acquire(OnDrop::Release)));
         let is_release = release_of(&holder);
         proxy.next_where(is_release.clone(), Fault::HoldRequest);
         let release = tokio::task::spawn_blocking(move || {
@@ -235,7 +239,7 @@ async fn request_that_overtakes_the_release_waits_for_it() {
         let overtaking = proxy.wait_for_where(is_for_next_order).await;
         assert_ne!(held.connection, overtaking.connection);
 
-        let mut without_wait = start(mode(locks.lock(ORDER, LONG)).acquire());
+        let mut without_wait = start(mode(locks.lock(ORDER, LONG)).acquire(OnDrop::Release));
         // This reply follows those of both requests.
         locks.inspect("another").await.unwrap();
         assert!(poll_once(without_wait.as_mut()).is_pending() && !next.is_finished());
@@ -258,14 +262,19 @@ async fn multi_key_caller_waits_for_the_release_of_any_of_its_keys() {
         ["{shop}:a", "{shop}:b"],
     ] {
         let (proxy, locks) = connect(&server).await;
-        let holder = cart(&locks).await.unwrap();
-        let next = start(locks.lock(PRODUCT, LONG).wait(PATIENCE).acquire());
+        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+        let next = start(
+            locks
+                .lock(PRODUCT, LONG)
+                .wait(PATIENCE)
+                .acquire(OnDrop::Release),
+        );
         let no_script = Fault::error("NOSCRIPT No matching script.");
         proxy.next_where(release_of(&holder), no_script);
         let release = start(holder.release());
         // Its request precedes the repeated release, so Redis rejects it.
         let keys = others.into_iter().chain([ORDER]);
-        let without_wait = start(locks.lock_all(keys, LONG).acquire());
+        let without_wait = start(locks.lock_all(keys, LONG).acquire(OnDrop::Release));
         let (without_wait, next, _) = tokio::join!(biased; without_wait, next, release);
         assert_clean_end(&server, &locks, [next, without_wait]).await;
     }
@@ -279,16 +288,16 @@ async fn redirected_release_rejects_no_local_caller() {
     for (name, mode) in MODES {
         println!("{name}");
         let locks = builder().connect(&cluster.url()).await.unwrap();
-        let holder = cart(&locks).await.unwrap();
+        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
         let from = cluster.owner_of_slot(slot).await;
         let to = cluster
             .running()
             .find(|node| node.port() != from.port())
             .unwrap();
         cluster.move_slots(slot..=slot, from, to).await;
-        let next = start(mode(next_cart(&locks)).acquire());
+        let next = start(mode(next_cart(&locks)).acquire(OnDrop::Release));
         let release = start(holder.release());
-        let without_wait = start(mode(locks.lock(ORDER, LONG)).acquire());
+        let without_wait = start(mode(locks.lock(ORDER, LONG)).acquire(OnDrop::Release));
         let (without_wait, next, outcome) = tokio::join!(biased; without_wait, next, release);
         assert_eq!(outcome, ReleaseOutcome::Released);
         assert_clean_end(to, &locks, [next, without_wait]).await;
@@ -301,8 +310,8 @@ async fn shutdown_waits_for_the_release() {
     let server = start_server().await;
     for is_cancelled in [false, true] {
         let (proxy, locks) = connect(&server).await;
-        let holder = cart(&locks).await.unwrap();
-        let next = start(next_cart(&locks).acquire());
+        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+        let next = start(next_cart(&locks).acquire(OnDrop::Release));
         let is_release = release_of(&holder);
         proxy.every_where(is_release.clone(), Fault::HoldRequest);
         let release = tokio::spawn(start(holder.release()));
@@ -323,7 +332,7 @@ async fn shutdown_waits_for_the_release() {
 
 /// Asserts that the next caller sends only after the holder has read the reply to its release.
 async fn assert_request_follows_reply(proxy: &Proxy, locks: &LockManager, holder: LockGuard) {
-    let mut next = start(next_cart(locks).acquire());
+    let mut next = start(next_cart(locks).acquire(OnDrop::Release));
     let release = start(holder.release());
     let early = timeout(Duration::from_millis(300), &mut next).await;
     assert!(early.is_err() && !proxy.commands().iter().any(is_for_next_order));
@@ -336,7 +345,11 @@ async fn assert_request_follows_reply(proxy: &Proxy, locks: &LockManager, holder
 async fn next_request_follows_the_reply_if_the_keys_are_retained() {
     let server = start_server().await;
     let (proxy, locks) = connect(&server).await;
-    let holder = cart(&locks).hold_at_least(LONG).await.unwrap();
+    let holder = cart(&locks)
+        .hold_at_least(LONG)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_request_follows_reply(&proxy, &locks, holder).await;
 }
 
@@ -347,7 +360,7 @@ async fn next_request_follows_the_reply_if_a_request_is_in_doubt() {
     let server = start_server().await;
     let (proxy, locks) = connect(&server).await;
     proxy.next_where(Command::is_about_a_lock, Fault::CutRequest);
-    let holder = cart(&locks).await.unwrap();
+    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
     assert_request_follows_reply(&proxy, &locks, holder).await;
 }
 
@@ -357,7 +370,7 @@ async fn next_request_follows_the_reply_with_replica_acknowledgement() {
     let proxy = Proxy::start(server.port());
     proxy.every("WAIT", Fault::Reply(b":1\r\n".to_vec()));
     let locks = builder().replicas(1).connect(&proxy.url()).await.unwrap();
-    let holder = cart(&locks).await.unwrap();
+    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
     assert_request_follows_reply(&proxy, &locks, holder).await;
 }
 
@@ -366,6 +379,6 @@ async fn next_request_follows_the_reply_on_a_quorum() {
     let quorum = QuorumSet::start(3).await;
     let proxies = quorum.proxies();
     let locks = builder().connect(&url_through(&proxies)).await.unwrap();
-    let holder = cart(&locks).await.unwrap();
+    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
     assert_request_follows_reply(&proxies[0], &locks, holder).await;
 }

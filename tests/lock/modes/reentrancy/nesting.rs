@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::server::RedisServer;
 
 use super::{OverlapCheck, TTL, both, inner, outer};
@@ -69,7 +69,7 @@ async fn spawned_task_does_not_reenter() {
 async fn acquire_guard_in_body(locks: &LockManager, id: u64) -> Result<bool, LockError> {
     let again = locks
         .lock(format!("order:{id}"), Duration::from_secs(1))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await;
     Ok(again.unwrap_err().is_busy())
 }
@@ -140,7 +140,7 @@ async fn nested_locks_on_different_keys_are_both_released() {
         assert_eq!(
             memory
                 .lock(key, TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
                 .release()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::poll::poll_once;
 use tests::{PATIENCE, eventually};
 use tokio::sync::oneshot;
@@ -59,14 +59,18 @@ async fn release_waits_for_the_last_nested_call() {
         assert!(
             locks
                 .lock("order:1", Duration::from_secs(1))
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap_err()
                 .is_busy()
         );
         end.send(()).unwrap();
         call.await.unwrap().await.unwrap().unwrap();
-        let next = locks.lock("order:1", TTL).acquire().await.unwrap();
+        let next = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         assert_eq!(next.release().await, ReleaseOutcome::Released);
 
         // If the outer call is dropped, the remaining nested call releases the lock.
@@ -79,7 +83,7 @@ async fn release_waits_for_the_last_nested_call() {
         let next = locks
             .lock("order:1", TTL)
             .wait(PATIENCE)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         assert_eq!(next.release().await, ReleaseOutcome::Released);
@@ -91,6 +95,7 @@ async fn release_waits_for_the_last_nested_call() {
 mod returned_nested_call {
     use std::pin::Pin;
 
+    use lock_runtime::OnDrop;
     use tests::managers::both;
 
     use super::*;
@@ -136,7 +141,7 @@ mod returned_nested_call {
     }
 
     async fn is_free(locks: &LockManager) -> bool {
-        match locks.lock("order:1", TTL).acquire().await {
+        match locks.lock("order:1", TTL).acquire(OnDrop::Release).await {
             Ok(guard) => guard.release().await == ReleaseOutcome::Released,
             Err(error) => {
                 assert!(error.is_busy(), "{error}");

@@ -38,6 +38,8 @@ async fn nested_call_with_longer_ttl_extends_the_lease() {
 /// A body calls a function with `renew` twice. Both calls must renew the lease, not only the first
 /// (guarantee 7).
 mod repeated_nested_renewal {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     const STEP: Duration = Duration::from_millis(3_500);
@@ -77,7 +79,7 @@ mod repeated_nested_renewal {
         drop(
             locks
                 .lock("order:1", TTL)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .expect("the lock was released"),
         );
@@ -120,6 +122,8 @@ mod nested_renewal_near_deadline {
 /// The in-memory backend calculates the effect of renewals instead of running them. After `extend`
 /// and a nested call with `renew`, its key must still expire when the lease does (guarantee 7).
 mod nested_renewal_after_extension {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "order:<id>", ttl = "1s", renew, max_hold = "30s", manager = locks)]
@@ -142,7 +146,7 @@ mod nested_renewal_after_extension {
         locks
             .lock("order:1", TTL)
             .wait(Duration::from_secs(10))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await?
             .release()
             .await;

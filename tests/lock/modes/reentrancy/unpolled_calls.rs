@@ -62,6 +62,7 @@ async fn unpolled_nested_call_does_not_block_the_next_nested_call_forever() {
 /// never expires, so the blocked calls need a time limit that does not depend on its expiry
 /// (guarantee 7).
 mod unpolled_nested_call_with_renewal {
+    use lock_runtime::OnDrop;
     use tests::managers::both;
 
     use super::*;
@@ -100,7 +101,7 @@ mod unpolled_nested_call_with_renewal {
             drop(
                 locks
                     .lock("order:1", TTL)
-                    .acquire()
+                    .acquire(OnDrop::Release)
                     .await
                     .expect("the lock was released"),
             );

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, LockRequest};
+use lock_runtime::{LockManager, LockRequest, OnDrop};
 use tests::proxy::Fault;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -55,7 +55,12 @@ async fn assert_keys_are_retained(
     is_awaited: bool,
 ) {
     let (server, proxy, locks, other_process) = behind_a_proxy().await;
-    let guard = kind.request(&locks).hold_at_least(LONG).await.unwrap();
+    let guard = kind
+        .request(&locks)
+        .hold_at_least(LONG)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let keys: Vec<_> = guard.keys().map(str::to_owned).collect();
     let token = guard.token().to_owned();
     let waiting = match waiter {
@@ -63,7 +68,8 @@ async fn assert_keys_are_retained(
         Waiter::Local => Some(&locks),
         Waiter::OtherProcess => Some(&other_process),
     };
-    let call = waiting.map(|locks| tokio::spawn(locks.lock("job", LONG).wait(LONG).acquire()));
+    let call = waiting
+        .map(|locks| tokio::spawn(locks.lock("job", LONG).wait(LONG).acquire(OnDrop::Release)));
     eventually("the waiter is queued", PATIENCE, async || match waiter {
         Waiter::None => true,
         Waiter::Local => !locks.snapshot().waiting.is_empty(),

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::managers::behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Flow, Proxy};
@@ -23,7 +23,8 @@ async fn calls_do_not_time_out_if_replies_arrive_while_the_runtime_is_blocked() 
     drop(proxy.take_commands());
     // Makes the replies arrive while the thread is blocked.
     proxy.replies(Flow::Delay(BLOCKED / 16));
-    let acquire_order = |n: u32| Box::pin(locks.lock(format!("n:{n}"), TTL).acquire());
+    let acquire_order =
+        |n: u32| Box::pin(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release));
     let mut calls: Vec<_> = (0..5).map(acquire_order).collect();
     for call in &mut calls {
         assert!(poll_once(call.as_mut()).is_pending());
@@ -63,7 +64,7 @@ async fn connection_is_not_replaced_if_the_runtime_blocks_after_a_cancelled_call
     locks
         .lock("order:1", TTL)
         .wait(PATIENCE)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()

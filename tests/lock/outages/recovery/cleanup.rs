@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, ReleaseOutcome, redis};
+use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, redis};
 use tests::managers::{behind_a_proxy, patient, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::poll_once;
@@ -16,7 +16,7 @@ use super::{KEY, TTL, acquire_order};
 
 /// Starts a call, and drops it once its request has been sent.
 async fn cancel_after_sending(proxy: &Proxy, request: lock_runtime::LockRequest) {
-    let mut call = Box::pin(request.acquire());
+    let mut call = Box::pin(request.acquire(OnDrop::Release));
     assert!(poll_once(call.as_mut()).is_pending());
     proxy
         .wait_for_where(|command| command.is("SET") || command.is_script_on(KEY))
@@ -40,7 +40,7 @@ async fn cleanup_stops_if_readers_hold_the_key() {
     let reader = readers
         .lock("order:1", TTL)
         .shared()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     drop(proxy.take_commands());
@@ -91,7 +91,7 @@ async fn cleanup_on_a_user_supplied_connection_costs_one_command() {
     let locks = patient().build_on(connection);
     proxy.replies(Flow::Delay(Duration::from_millis(20)));
     for n in 0..ATTEMPTS {
-        let mut call = pin!(locks.lock(format!("n:{n}"), TTL).acquire());
+        let mut call = pin!(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release));
         assert!(poll_once(call.as_mut()).is_pending());
     }
     // Each request was passed to the connection before its call was dropped.
@@ -122,7 +122,7 @@ async fn orphaned_key_does_not_block_the_process_that_created_it() {
         let is_acquisition = |command: &Command| command.is("SET") || command.is_script_on(KEY);
         drop(proxy.take_commands());
         proxy.next_where(is_acquisition, Fault::HoldRequest);
-        let call = tokio::spawn(request().acquire());
+        let call = tokio::spawn(request().acquire(OnDrop::Release));
         proxy.wait_for_where(is_acquisition).await;
         call.abort();
         // Close the connection before dropping the call. Otherwise the cleanup could follow the
@@ -148,7 +148,7 @@ async fn orphaned_key_does_not_block_the_process_that_created_it() {
         })
         .await;
         let guard = request()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap_or_else(|error| panic!("{mode}: {error}"));
         assert_eq!(guard.release().await, ReleaseOutcome::Released, "{mode}");

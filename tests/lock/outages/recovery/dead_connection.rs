@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome};
+use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::{behind_a_proxy, patient};
 use tests::monitor::Monitor;
 use tests::process::one_at_a_time;
@@ -72,7 +72,8 @@ async fn concurrent_calls_share_one_spare_connection() {
     lock_and_release(&locks).await;
     proxy.black_hole_existing();
     let before = proxy.accepted();
-    let calls = (0..64).map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire()));
+    let calls =
+        (0..64).map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)));
     for call in calls.collect::<Vec<_>>() {
         let guard = call.await.unwrap().expect("the server is healthy");
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -94,7 +95,11 @@ async fn waiters_acquire_despite_a_dead_connection() {
     server.set_px(KEY, "someone else", 1_500).await;
     // Each waiter releases its own lock, because a busy machine may serve them in any order.
     let waiter = |locks: LockManager| async move {
-        let guard = locks.lock("order:1", TTL).wait(TTL).acquire().await?;
+        let guard = locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release)
+            .await?;
         Ok::<_, LockError>(guard.release().await)
     };
     let waiters: Vec<_> = (0..3)
@@ -143,7 +148,8 @@ async fn heavy_load_opens_at_most_one_spare_connection_per_second() {
     lock_and_release(&locks).await;
     let before = proxy.accepted();
     let began = Instant::now();
-    let calls = (0..5_000).map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire()));
+    let calls = (0..5_000)
+        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)));
     let mut held = Vec::new();
     for call in calls.collect::<Vec<_>>() {
         // Some calls may time out on a busy machine.

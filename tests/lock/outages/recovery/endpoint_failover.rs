@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, LockManagerBuilder, ReleaseOutcome, StoreErrorKind,
-    redis_lock,
+    LockError, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome,
+    StoreErrorKind, redis_lock,
 };
 use tests::managers::patient;
 use tests::monitor::Monitor;
@@ -111,7 +111,14 @@ async fn concurrent_acquisitions_are_retried_on_the_new_primary() {
     let endpoint = Endpoint::start().await;
     lock_and_release(&endpoint.locks).await;
     endpoint.fail_over().await;
-    let calls = (0..64).map(|n| tokio::spawn(endpoint.locks.lock(format!("n:{n}"), TTL).acquire()));
+    let calls = (0..64).map(|n| {
+        tokio::spawn(
+            endpoint
+                .locks
+                .lock(format!("n:{n}"), TTL)
+                .acquire(OnDrop::Release),
+        )
+    });
     for call in calls.collect::<Vec<_>>() {
         let guard = call
             .await
@@ -161,7 +168,7 @@ async fn renewal_continues_on_the_new_primary() {
         .locks
         .lock("order:1", ttl)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     endpoint
@@ -190,14 +197,20 @@ async fn renewal_continues_on_the_new_primary() {
 async fn waiter_acquires_the_lock_when_the_new_primary_deletes_the_key() {
     let endpoint = Endpoint::start().await;
     endpoint.old.set_px(KEY, "someone else", 60_000).await;
-    let waiter = tokio::spawn(endpoint.locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(
+        endpoint
+            .locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     endpoint.name.wait_for_where(is_tracking).await;
     endpoint.fail_over().await;
     // Another call detects the failover, while the waiter still sleeps on the old connection.
     endpoint
         .locks
         .lock("order:2", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -220,7 +233,13 @@ async fn waiter_on_old_primary_ignores_a_withdrawn_handoff() {
     let endpoint = Endpoint::start().await;
     let holder = patient().connect(&endpoint.name.url()).await.unwrap();
     let held = acquire_order(&holder).await.unwrap();
-    let waiter = tokio::spawn(endpoint.locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(
+        endpoint
+            .locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     let queue = "queue:{lock:order:1}";
     eventually("the waiter is queued", PATIENCE, async || {
         endpoint.old.exists(queue).await
@@ -230,7 +249,7 @@ async fn waiter_on_old_primary_ignores_a_withdrawn_handoff() {
     // notification about the waiter.
     holder
         .lock("order:2", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -294,8 +313,14 @@ async fn address_that_leads_to_a_replica_causes_few_reconnects() {
     let before = endpoint.name.accepted();
     let began = Instant::now();
     for _ in 0..10 {
-        let calls =
-            (0..10).map(|n| tokio::spawn(endpoint.locks.lock(format!("n:{n}"), TTL).acquire()));
+        let calls = (0..10).map(|n| {
+            tokio::spawn(
+                endpoint
+                    .locks
+                    .lock(format!("n:{n}"), TTL)
+                    .acquire(OnDrop::Release),
+            )
+        });
         for call in calls.collect::<Vec<_>>() {
             let error = call.await.unwrap().expect_err("the server is a replica");
             assert!(error.to_string().contains("READONLY"), "{error}");
@@ -374,7 +399,7 @@ async fn request_resent_to_new_primary_is_granted() {
     assert_eq!(
         locks
             .lock("warm", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap()
             .release()
@@ -388,7 +413,7 @@ async fn request_resent_to_new_primary_is_granted() {
         |command| command.is_script_on("lock:order:1"),
         Fault::DelayReply(Duration::from_secs(1)),
     );
-    let call = tokio::spawn(locks.lock("order:1", TTL).acquire());
+    let call = tokio::spawn(locks.lock("order:1", TTL).acquire(OnDrop::Release));
     proxy.wait_for("SET").await;
     proxy.set_target(new.port());
     eventually("the resent request is executed", PATIENCE, async || {

@@ -1,7 +1,7 @@
 //! A manager connects while the server is at `maxmemory`. Once memory is free, its waiters join the
 //! wait queue (guarantees 9 and 10).
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
@@ -35,7 +35,12 @@ async fn assert_joins_the_queue(
 
     server.config_set("maxmemory", "0").await;
     proxy.clear_faults();
-    let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     eventually("the waiter is queued", PATIENCE, async || {
         // A waiter that began before the subscription joins with its next request. The holder's
         // renewal causes that request.

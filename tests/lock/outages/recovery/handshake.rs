@@ -13,6 +13,8 @@ use super::{TTL, drop_outside_runtime};
 /// A new connection replies to the first commands of the handshake, and then stops replying
 /// (guarantee 9).
 mod stalled_handshake {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[tokio::test]
@@ -27,7 +29,11 @@ mod stalled_handshake {
         proxy.every("SCRIPT", Fault::SwallowRequest);
         proxy.cut();
         let began = Instant::now();
-        let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(error.is_unavailable(), "{error}");
         assert!(
             began.elapsed() < PATIENCE,
@@ -38,7 +44,7 @@ mod stalled_handshake {
         eventually(
             "a call succeeds on a new connection",
             PATIENCE,
-            async || match locks.lock("order:1", TTL).acquire().await {
+            async || match locks.lock("order:1", TTL).acquire(OnDrop::Release).await {
                 Ok(guard) => guard.release().await == ReleaseOutcome::Released,
                 Err(_) => false,
             },
@@ -50,8 +56,16 @@ mod stalled_handshake {
     async fn dropped_guards_are_released_after_a_stalled_handshake() {
         let (server, proxy, locks) = behind_a_proxy().await;
         let guards = [
-            locks.lock("order:1", TTL).acquire().await.unwrap(),
-            locks.lock("order:2", TTL).acquire().await.unwrap(),
+            locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap(),
+            locks
+                .lock("order:2", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap(),
         ];
         drop(proxy.take_commands());
         proxy.every("SCRIPT", Fault::SwallowRequest);
@@ -76,7 +90,7 @@ mod stalled_handshake {
         let guard = locks
             .lock("order:1", Duration::from_secs(6))
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         proxy.wait_for("SCRIPT").await;
@@ -96,6 +110,8 @@ mod stalled_handshake {
 /// A server at its client limit replies `ERR` to `HELLO`, just like a server that does not know the
 /// command. The manager must not conclude that the server lacks RESP3 (guarantee 9).
 mod hello_rejected {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[tokio::test]
@@ -103,21 +119,30 @@ mod hello_rejected {
         let (server, proxy, locks) = behind_a_proxy().await;
         proxy.next("HELLO", Fault::error("ERR max number of clients reached"));
         proxy.cut();
-        let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+        let error = locks
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap_err();
         assert!(
             error.is_unavailable() && error.to_string().contains("max number of clients"),
             "{error}"
         );
         locks
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("the server accepts clients again")
             .release()
             .await;
 
         server.set_px("lock:order:1", "someone else", 60_000).await;
-        let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+        let waiter = tokio::spawn(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        );
         eventually("the waiter has enabled tracking", PATIENCE, async || {
             !server
                 .call::<String>(&["INFO", "clients"])

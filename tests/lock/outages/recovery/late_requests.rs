@@ -61,6 +61,8 @@ mod resending_connection {
 
 /// An extension times out, and arrives after the release while the key is retained.
 mod late_extension {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     /// The key lasts for the retention period, not for the extension's ttl (guarantee 2).
@@ -70,7 +72,7 @@ mod late_extension {
         let guard = locks
             .lock("order:1", Duration::from_secs(30))
             .hold_at_least(Duration::from_secs(20))
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let extends = |command: &Command| {

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, OnDrop};
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Proxy};
@@ -22,7 +22,12 @@ async fn waiter_stops_polling_once_tracking_is_accepted() {
     let (server, proxy, locks) = behind_a_proxy().await;
     server.set_px(KEY, "someone else", 60_000).await;
     proxy.next_where(is_tracking, Fault::error(BUSY));
-    let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     proxy.wait_for_where(is_tracking).await;
     drop(proxy.take_commands());
     proxy.wait_for_where(is_tracking).await;
@@ -53,7 +58,12 @@ async fn waiter_joins_the_queue_once_subscribe_is_accepted() {
     proxy.wait_for("SUBSCRIBE").await;
     server.set_px(KEY, "someone else", 60_000).await;
     eventually("a caller waits in the queue", PATIENCE, async || {
-        let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+        let waiter = tokio::spawn(
+            locks
+                .lock("order:1", TTL)
+                .wait(TTL)
+                .acquire(OnDrop::Release),
+        );
         proxy
             .wait_for_where(|command| command.is_script_on(KEY))
             .await;
@@ -72,7 +82,7 @@ async fn waiter_joins_the_queue_once_subscribe_is_accepted() {
 async fn round_trip(locks: &LockManager) {
     locks
         .lock("order:2", TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap()
         .release()
@@ -108,7 +118,12 @@ async fn tracking_is_not_retried_after_noperm() {
         is_tracking,
         Fault::error("NOPERM this user has no permissions to run 'client|tracking'"),
     );
-    let waiter = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiter = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     eventually("the waiter polls", PATIENCE, async || {
         proxy
             .commands()

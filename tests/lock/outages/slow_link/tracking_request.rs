@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::LockGuard;
+use lock_runtime::{LockGuard, OnDrop};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Flow, Proxy};
@@ -26,7 +26,11 @@ async fn check_once(guard: &LockGuard, proxy: &Proxy) {
 /// gets `reply` after `delay`.
 async fn requests_after(reply: &str, delay: Duration) -> usize {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let _clock = freeze_clock();
     let reply = format!("{reply}\r\n").into_bytes();
     proxy.next_where(is_tracking, Fault::ReplaceReply(reply));
@@ -76,7 +80,12 @@ async fn error_disables_tracking_even_if_the_waiter_has_continued_without_the_qu
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     server.set(KEY, "another holder").await;
     let _clock = freeze_clock();
-    let mut waiter = pin!(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let mut waiter = pin!(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release)
+    );
     assert!(poll_once(waiter.as_mut()).is_pending());
     // Replies arrive in order, so the waiter has been rejected when this call returns.
     locks.inspect("another").await.unwrap();
@@ -99,7 +108,11 @@ async fn error_disables_tracking_even_if_the_waiter_has_continued_without_the_qu
 #[tokio::test]
 async fn request_is_written_even_if_its_caller_then_blocks_the_thread() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(poll_once(pin!(guard.lost())).is_pending());
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -114,7 +127,11 @@ async fn request_is_written_even_if_its_caller_then_blocks_the_thread() {
 #[tokio::test]
 async fn request_without_a_reply_does_not_keep_its_connection_open() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     proxy.next_where(is_tracking, Fault::SwallowRequest);
     assert!(poll_once(pin!(guard.lost())).is_pending());
     proxy.wait_for_where(is_tracking).await;

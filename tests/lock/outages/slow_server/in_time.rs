@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, AsyncConnectionConfig};
-use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::patient;
 use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
@@ -71,7 +71,10 @@ async fn no_call_fails_once_a_slow_server_has_recovered_from_a_stall() {
     let call = async |n: u32| {
         sleep(TIMEOUT * n / CALLS_PER_TIMEOUT).await;
         let library = async {
-            let guard = locks.lock(format!("n:{n}"), TTL).acquire().await;
+            let guard = locks
+                .lock(format!("n:{n}"), TTL)
+                .acquire(OnDrop::Release)
+                .await;
             guard.is_ok()
         };
         let key = format!("plain:{n}");
@@ -101,7 +104,13 @@ async fn release_during_a_write_pause_is_reported_as_released() {
     let mut guards = Vec::new();
     for n in 0..8 {
         let locks = connect(&server.url()).await;
-        guards.push(locks.lock(format!("n:{n}"), TTL).acquire().await.unwrap());
+        guards.push(
+            locks
+                .lock(format!("n:{n}"), TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap(),
+        );
     }
     let pause = (TIMEOUT / 2).as_millis().to_string();
     server
@@ -118,7 +127,11 @@ async fn release_during_a_write_pause_is_reported_as_released() {
 #[tokio::test]
 async fn reply_on_a_replaced_connection_confirms_the_release() {
     let (_server, proxy, locks, _) = start().await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     proxy.next("EVALSHA", Fault::HoldReply);
     proxy.next("EVALSHA", Fault::DelayRequest(TIMEOUT / 6));
     let deliver_first_reply = async {
@@ -147,8 +160,9 @@ async fn first_call_on_a_new_runtime_succeeds_on_a_distant_server() {
         tokio::task::spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             let key = format!("plain:{n}");
-            let (plain, library) =
-                runtime.block_on(async { tokio::join!(plain.acquire(&key), request.acquire()) });
+            let (plain, library) = runtime.block_on(async {
+                tokio::join!(plain.acquire(&key), request.acquire(OnDrop::Release))
+            });
             (plain, library.map(drop).map_err(|error| error.to_string()))
         })
     });

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::pin::pin;
 
-use lock_runtime::{LockGuard, LockManager, LockRequest};
+use lock_runtime::{LockGuard, LockManager, LockRequest, OnDrop};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -234,7 +234,8 @@ impl Scene<'_> {
     }
 
     pub(super) async fn hold(&self) -> LockGuard {
-        self.stored(self.request().await.unwrap()).await
+        self.stored(self.request().acquire(OnDrop::Release).await.unwrap())
+            .await
     }
 
     /// Acquires the key exclusively in another process.

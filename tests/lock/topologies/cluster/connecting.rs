@@ -1,6 +1,6 @@
 //! The errors and warnings of connecting to a cluster, and a server that becomes one.
 
-use lock_runtime::{LockErrorKind, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use tests::cluster::{ClusterSet, start_single};
 use tests::managers::patient;
@@ -66,16 +66,24 @@ async fn connection_manager_locks_before_and_after_a_switch_to_cluster_mode() {
             locks.lock("a", TTL).shared(),
             locks.lock_all(["{shop}:a", "{shop}:b"], TTL),
         ] {
-            let guard = request.acquire().await.unwrap();
+            let guard = request.acquire(OnDrop::Release).await.unwrap();
             assert!(server.exists(guard.key()).await);
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         }
     }
-    let without_tag = locks.lock_all(["a", "b"], TTL).await.unwrap_err();
+    let without_tag = locks
+        .lock_all(["a", "b"], TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(
         without_tag.to_string().contains("CROSSSLOT"),
         "{without_tag}"
     );
-    let error = by_url.lock("a", TTL).await.unwrap_err();
+    let error = by_url
+        .lock("a", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("redis+cluster://"), "{error}");
 }

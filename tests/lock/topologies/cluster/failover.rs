@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use lock_runtime::{LockErrorKind, LockGuard, LockManager, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockErrorKind, LockGuard, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::{ClusterSet, key_in};
 use tests::history::History;
 use tests::process::one_at_a_time;
@@ -92,11 +92,15 @@ async fn unreplicated_grant_is_lost_in_a_node_crash() {
     replica.pause();
     dead.call::<()>(&["CLIENT", "KILL", "TYPE", "replica"])
         .await;
-    let first = unacknowledged.lock(&key, TTL * 2).acquire().await.unwrap();
+    let first = unacknowledged
+        .lock(&key, TTL * 2)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let inside = enter(&first);
     let error = acknowledged
         .lock(&other, TTL * 2)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert_eq!(
@@ -110,7 +114,7 @@ async fn unreplicated_grant_is_lost_in_a_node_crash() {
     let other = connect_patient(&cluster).await;
     let second = other
         .lock(&key, TTL * 2)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .expect("the replica never received the first grant");
     drop((enter(&second), inside));
@@ -129,7 +133,7 @@ async fn release_is_replayed_on_the_promoted_replica() {
     // The ttl is far longer than the test waits, so the key cannot simply expire.
     let guard = locks
         .lock(key_in("a:", &(0..=5_000)), TTL * 100)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let key = guard.key().to_owned();
@@ -160,7 +164,7 @@ async fn release_replay_retries_until_the_primary_accepts_writes() {
     let replica = cluster.replica_of(dead);
     let guard = locks
         .lock(key_in("a:", &(0..=5_000)), TTL * 100)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let replica_has_key = async || replica.call::<usize>(&["DBSIZE"]).await == 1;
@@ -208,7 +212,7 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
     let renewed = patient
         .lock(key_in("r:", &(0..=5_000)), TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     eventually("the replica has the key", PATIENCE, async || {
@@ -216,12 +220,16 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
     })
     .await;
     dead.kill().await;
-    let error = locks.lock(&on_dead_node, TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock(&on_dead_node, TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     for _ in 0..20 {
         let other = patient
             .lock(&on_live_node, TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .expect("this key is on a live node");
         assert_eq!(other.release().await, ReleaseOutcome::Released);
@@ -230,7 +238,11 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
     eventually(
         "the dead node's slots are served again",
         PATIENCE,
-        async || match locks.lock(&on_dead_node, TTL).acquire().await {
+        async || match locks
+            .lock(&on_dead_node, TTL)
+            .acquire(OnDrop::Release)
+            .await
+        {
             Ok(guard) => guard.release().await == ReleaseOutcome::Released,
             Err(error) => {
                 assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");

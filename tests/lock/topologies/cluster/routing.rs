@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{KeyFault, LockErrorKind, ReleaseOutcome};
+use lock_runtime::{KeyFault, LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
@@ -20,7 +20,7 @@ async fn keys_are_routed_to_their_slot_owner() {
     for n in 0..60 {
         let guard = locks
             .lock(format!("order:{n}"), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let owner = cluster.owner_of(guard.key()).await;
@@ -52,7 +52,7 @@ async fn cross_slot_multi_key_call_is_rejected() {
     let monitors: Vec<_> = cluster.nodes().iter().map(Monitor::attach).collect();
     let error = locks
         .lock_all(["stock:a", "stock:b"], TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::InvalidKey);
@@ -73,7 +73,7 @@ async fn cross_slot_multi_key_call_is_rejected() {
     }
     let guard = locks
         .lock_all(["{shop:7}:stock:a", "{shop:7}:stock:b"], TTL)
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(cluster.keys("lock:*").await.len(), 2);

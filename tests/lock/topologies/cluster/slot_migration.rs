@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use lock_runtime::ReleaseOutcome;
+use lock_runtime::{OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, key_in, slot_of};
 use tests::history::History;
 use tests::{PATIENCE, eventually};
@@ -61,7 +61,7 @@ async fn locks_work_in_a_migrating_slot() {
     let held = locks
         .lock("{half}:held", TTL)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     let slot = slot_of(held.key());
@@ -91,7 +91,7 @@ async fn locks_work_in_a_migrating_slot() {
     let multi_key = locks
         .lock_all(["{half}:held", "{half}:new"], TTL)
         .wait(PATIENCE)
-        .acquire();
+        .acquire(OnDrop::Release);
     let multi_key = tokio::spawn(multi_key);
     assert!(
         held.extend(TTL).await.is_ok(),
@@ -133,7 +133,7 @@ async fn lease_is_renewed_in_a_migrating_slot() {
         .await
         .lock(key_in("r:", &(0..=5_000)), ttl)
         .renew()
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     cluster.begin_move(slot_of(held.key()), from, to).await;

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
+use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of};
 use tests::monitor::Monitor;
 use tests::proxy::Proxy;
@@ -27,7 +27,7 @@ impl SleepingWaiter {
         let guard = connect_patient(&cluster)
             .await
             .lock(key_in("w:", &(0..=5_000)), TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         let builder = LockManager::builder()
@@ -43,7 +43,7 @@ impl SleepingWaiter {
             waiter
                 .lock(key, TTL * 2)
                 .wait(TTL * 2)
-                .acquire()
+                .acquire(OnDrop::Release)
                 .await
                 .unwrap()
         };

@@ -1,6 +1,6 @@
 //! The checks that `connect` runs on the servers of a quorum.
 
-use lock_runtime::{LockErrorKind, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::cluster::start_single;
 use tests::events::Recorder;
 use tests::managers::patient;
@@ -85,14 +85,22 @@ async fn connect_warns_about_a_server_that_is_down() {
         warnings(&recorder),
         [(servers[1].port().to_string(), "missing".to_owned())]
     );
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     servers[1].restart().await;
     eventually(
         "the restarted server takes part again",
         PATIENCE,
         async || {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             let has_it = servers[1].exists("lock:order:1").await;
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
             has_it

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::monitor::{Executed, Monitor};
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -62,6 +62,8 @@ fn is_renewal(command: &Command, ttl: &str) -> bool {
 /// A renewal recreates the key on a quorum server that has lost it. In these tests, the call that
 /// started the renewal ends while the request to recreate the key is still in flight.
 mod late_repair {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     #[redis_lock(key = "order:<id>", ttl = "6s", manager = locks)]
@@ -81,7 +83,7 @@ mod late_repair {
         let other = locks
             .lock("another", Duration::from_millis(2_700))
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await?;
         proxied.proxies[0]
             .wait_for_where(|command| is_renewal(command, "2700"))
@@ -99,7 +101,7 @@ mod late_repair {
         let competitor = connect_patient(&proxied.quorum)
             .await
             .lock("order:1", TTL)
-            .acquire()
+            .acquire(OnDrop::Release)
             .await;
         assert_eq!(competitor.unwrap_err().kind(), LockErrorKind::Busy);
         Ok(())
@@ -131,7 +133,7 @@ mod late_repair {
         let guard = locks
             .lock("order:1", PATIENCE + PATIENCE / 5)
             .renew()
-            .acquire()
+            .acquire(OnDrop::Release)
             .await
             .unwrap();
         eventually("all servers have the key", PATIENCE, async || {
@@ -151,6 +153,8 @@ mod late_repair {
 /// While one server is down or unresponsive, acquiring and releasing a lock still sends only two
 /// commands to each healthy server (guarantee 5).
 mod failed_server {
+    use lock_runtime::OnDrop;
+
     use super::*;
 
     async fn assert_no_extra_commands(
@@ -163,7 +167,11 @@ mod failed_server {
         let response_timeout = Duration::from_secs(3);
         let locks = proxied.connect(response_timeout).await;
         let cycle = async || {
-            let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+            let guard = locks
+                .lock("order:1", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         };
         cycle().await;
@@ -214,13 +222,26 @@ async fn held_lock_is_busy_despite_a_dead_server() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(PATIENCE).await;
     let others = connect_patient(&proxied.quorum).await;
-    let guard = others.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = others
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     proxied.kill(0);
     proxied.proxies[2].replies(Flow::Delay(Duration::from_millis(20)));
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Busy, "{error}");
     drop(proxied.proxies[2].take_commands());
-    let waiting = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiting = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     proxied.proxies[2].wait_for_where(is_acquisition).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let guard = waiting.await.unwrap().unwrap();
@@ -235,12 +256,25 @@ async fn waiter_retries_a_server_that_timed_out() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(RESPONSE_TIMEOUT).await;
     let others = connect_patient(&proxied.quorum).await;
-    let warm = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let warm = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(warm.release().await, ReleaseOutcome::Released);
-    let guard = others.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = others
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     proxied.proxies[0].black_hole();
     drop(proxied.proxies[0].take_commands());
-    let waiting = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiting = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     let is_connected = |server: usize| locks.topology().servers[server].is_connected;
     eventually(
         "the server is marked as disconnected",
@@ -253,7 +287,11 @@ async fn waiter_retries_a_server_that_timed_out() {
         "the server replies to other calls again",
         PATIENCE * 2,
         async || {
-            let other = locks.lock("another", TTL).acquire().await.unwrap();
+            let other = locks
+                .lock("another", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap();
             assert_eq!(other.release().await, ReleaseOutcome::Released);
             is_connected(0)
         },
@@ -282,7 +320,11 @@ async fn late_grant_of_a_failed_attempt_is_rolled_back() {
         // The first server grants the lock, and the last three reject it. The second server's grant
         // arrives next, before the following attempt is decided.
         proxied.proxies[1].next_where(is_acquisition, Fault::DelayReply(Duration::from_millis(35)));
-        let attempt = locks.lock("order:1", TTL).wait(wait).acquire().await;
+        let attempt = locks
+            .lock("order:1", TTL)
+            .wait(wait)
+            .acquire(OnDrop::Release)
+            .await;
         assert_eq!(attempt.unwrap_err().kind(), LockErrorKind::Busy);
         for server in &servers[..2] {
             eventually("the grant is rolled back", PATIENCE, async || {
@@ -316,7 +358,7 @@ async fn finished_call_sends_no_acquisition_on_a_connection_that_opens_late() {
             .enable_all()
             .build()
             .unwrap();
-        let attempt = runtime.spawn(locks.lock("order:1", TTL).acquire());
+        let attempt = runtime.spawn(locks.lock("order:1", TTL).acquire(OnDrop::Release));
         match attempt.await.unwrap() {
             Ok(guard) => assert_eq!(guard.release().await, ReleaseOutcome::Released),
             Err(error) => assert!(held && error.is_busy(), "{error}"),
@@ -328,7 +370,7 @@ async fn finished_call_sends_no_acquisition_on_a_connection_that_opens_late() {
         // The `SET` for `order:2` also waits for the connection to the third server. Its guard is
         // still held when the connection opens, so this `SET` must be sent.
         let next = runtime
-            .spawn(locks.lock("order:2", TTL).acquire())
+            .spawn(locks.lock("order:2", TTL).acquire(OnDrop::Release))
             .await
             .unwrap()
             .unwrap();
@@ -356,10 +398,18 @@ async fn finished_call_sends_no_acquisition_on_a_connection_that_opens_late() {
 async fn shutdown_does_not_wait_for_lost_requests() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(RESPONSE_TIMEOUT).await;
-    let warm = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let warm = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert_eq!(warm.release().await, ReleaseOutcome::Released);
     proxied.proxies[..2].iter().for_each(Proxy::black_hole);
-    let error = locks.lock("order:1", TTL).acquire().await.unwrap_err();
+    let error = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     proxied.proxies[..2].iter().for_each(Proxy::pass);
     locks.shutdown(PATIENCE).await.unwrap();
@@ -372,7 +422,11 @@ async fn shutdown_does_not_wait_for_lost_requests() {
 async fn shutdown_waits_for_the_slowest_server() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(PATIENCE).await;
-    let guard = locks.lock("order:1", TTL).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     eventually("all servers have the key", PATIENCE, async || {
         proxied.quorum.count(KEY).await == 3
     })
@@ -408,13 +462,24 @@ async fn request_specific_error_does_not_fail_other_waiters() {
         // Holds the reply until a second caller is waiting.
         proxy.next_where(|command| command.is_script_on(KEY), Fault::HoldReply);
     }
-    let head = tokio::spawn(locks.lock("order:1", TTL).shared().wait(TTL).acquire());
+    let head = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .shared()
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     for proxy in &proxied.proxies[1..] {
         proxy
             .wait_for_where(|command| command.is_script_on(KEY))
             .await;
     }
-    let waiting = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiting = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     tokio::task::yield_now().await;
     proxied.proxies.iter().for_each(Proxy::release);
     let error = head.await.unwrap().unwrap_err();
@@ -435,7 +500,7 @@ async fn late_extension_does_not_prolong_retention() {
     let guard = locks
         .lock("order:1", TTL)
         .hold_at_least(Duration::from_secs(5))
-        .acquire()
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     eventually("all servers have the key", PATIENCE, async || {
@@ -469,8 +534,17 @@ async fn hung_server_does_not_delay_inspect_or_remove() {
         let proxied = ProxiedQuorum::start(3).await;
         let locks = proxied.connect(PATIENCE * 6).await;
         let holder = connect_patient(&proxied.quorum).await;
-        let writing = holder.lock("order:1", TTL).acquire().await.unwrap();
-        let reading = holder.lock("order:2", TTL).shared().await.unwrap();
+        let writing = holder
+            .lock("order:1", TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
+        let reading = holder
+            .lock("order:2", TTL)
+            .shared()
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         for guard in [&writing, &reading] {
             eventually("all servers have the key", PATIENCE, async || {
                 proxied.quorum.count(guard.key()).await == 3

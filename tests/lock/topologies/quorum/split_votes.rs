@@ -29,7 +29,14 @@ async fn runs_after_a_split_vote(wait: Duration) -> u64 {
     tokio::join!(jobs.as_mut(), async {
         // The split lasts until a caller without `wait` has given up.
         let other = connect_patient(&quorum).await;
-        assert!(other.lock("job", TTL).await.unwrap_err().is_busy());
+        assert!(
+            other
+                .lock("job", TTL)
+                .acquire(OnDrop::Release)
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
         for (server, _) in rivals() {
             server.del("lock:job").await;
         }

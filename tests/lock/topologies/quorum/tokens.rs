@@ -1,6 +1,6 @@
 //! Each attempt to acquire a lock on a majority of the servers uses a new token.
 
-use lock_runtime::ReleaseOutcome;
+use lock_runtime::{OnDrop, ReleaseOutcome};
 use tests::monitor::Monitor;
 use tests::quorum::QuorumSet;
 use tests::{PATIENCE, eventually};
@@ -18,7 +18,12 @@ async fn lease_has_the_token_of_the_successful_attempt() {
         server.set_px(KEY, "somebody", 60_000).await;
     }
     let monitor = Monitor::attach(&servers[0]);
-    let waiting = tokio::spawn(locks.lock("order:1", TTL).wait(TTL).acquire());
+    let waiting = tokio::spawn(
+        locks
+            .lock("order:1", TTL)
+            .wait(TTL)
+            .acquire(OnDrop::Release),
+    );
     let granted = monitor
         .wait_for(|command| command.is("SET") && command.args[1] == KEY)
         .await;

@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockErrorKind::{Busy, Lost};
-use lock_runtime::{Lease, LockError, LockGuard, ReleaseOutcome};
+use lock_runtime::{Lease, LockError, LockGuard, OnDrop, ReleaseOutcome};
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault};
@@ -42,7 +42,12 @@ pub(super) async fn resent(scene: &Scene<'_>) {
 pub(super) async fn retried(scene: &Scene<'_>) {
     scene.apply_condition().await;
     scene.hold_replies();
-    let mut call = pin!(scene.caller(scene.ttl()).wait(WAIT).acquire());
+    let mut call = pin!(
+        scene
+            .caller(scene.ttl())
+            .wait(WAIT)
+            .acquire(OnDrop::Release)
+    );
     pending_until(call.as_mut(), has_sent(scene, 1)).await;
     let timed_out = Instant::now();
     pending_until(call.as_mut(), skip_response_timeout()).await;
@@ -62,14 +67,19 @@ pub(super) async fn retried(scene: &Scene<'_>) {
 pub(super) async fn delayed(scene: &Scene<'_>) {
     scene.apply_condition().await;
     scene.hold_replies();
-    let mut earlier = pin!(scene.locks.lock("earlier", PREVIOUS_TTL).acquire());
+    let mut earlier = pin!(
+        scene
+            .locks
+            .lock("earlier", PREVIOUS_TTL)
+            .acquire(OnDrop::Release)
+    );
     for proxy in &scene.proxies {
         pending_until(earlier.as_mut(), proxy.wait_for("SET")).await;
     }
     let (earlier, ()) = tokio::join!(earlier, skip_response_timeout());
     assert!(earlier.unwrap_err().is_unavailable());
 
-    let mut call = pin!(scene.caller(scene.ttl()).acquire());
+    let mut call = pin!(scene.caller(scene.ttl()).acquire(OnDrop::Release));
     pending_until(call.as_mut(), tokio::time::sleep(LATENCY)).await;
     assert_eq!(scene.requests(), []);
     let caught_up = Instant::now();
@@ -84,7 +94,11 @@ pub(super) async fn delayed(scene: &Scene<'_>) {
 pub(super) async fn waited(scene: &Scene<'_>) {
     scene.apply_condition().await;
     if !scene.is_free() {
-        let result = scene.caller(scene.ttl()).wait(LATENCY * 4).await;
+        let result = scene
+            .caller(scene.ttl())
+            .wait(LATENCY * 4)
+            .acquire(OnDrop::Release)
+            .await;
         assert_eq!(result.unwrap_err().kind(), Busy);
         return scene.assert_key_is_unchanged().await;
     }
@@ -97,11 +111,17 @@ pub(super) async fn waited(scene: &Scene<'_>) {
     let other_process = patient().connect(&url).await.unwrap();
     let holder = other_process
         .lock_all(&scene.names, PREVIOUS_TTL)
+        .acquire(OnDrop::Release)
         .await
         .unwrap();
     scene.wait_for_all_servers().await;
 
-    let mut call = pin!(scene.caller(scene.ttl()).wait(WAIT).acquire());
+    let mut call = pin!(
+        scene
+            .caller(scene.ttl())
+            .wait(WAIT)
+            .acquire(OnDrop::Release)
+    );
     assert!(poll_once(call.as_mut()).is_pending());
     let after_first_request = Instant::now();
     pending_until(call.as_mut(), has_sent(scene, 2)).await;
@@ -132,8 +152,18 @@ pub(super) async fn after_local_holder(scene: &Scene<'_>) {
         names.push(format!("{}:other", names[0]));
     }
     let frozen = FrozenClock::new();
-    let holder = scene.locks.lock_all(names, PREVIOUS_TTL).await.unwrap();
-    let mut call = pin!(scene.caller(scene.ttl()).wait(WAIT).acquire());
+    let holder = scene
+        .locks
+        .lock_all(names, PREVIOUS_TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let mut call = pin!(
+        scene
+            .caller(scene.ttl())
+            .wait(WAIT)
+            .acquire(OnDrop::Release)
+    );
     assert!(poll_once(call.as_mut()).is_pending());
     scene.apply_condition().await;
     let released = Instant::now();
@@ -202,7 +232,12 @@ pub(super) async fn reentered(scene: &Scene<'_>) {
 pub(super) async fn renewed(scene: &Scene<'_>) {
     const TTL: Duration = Duration::from_millis(3_900);
 
-    let guard = scene.caller(TTL).renew().await.unwrap();
+    let guard = scene
+        .caller(TTL)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let acquired = Instant::now();
     scene.wait_for_all_servers().await;
     scene.apply_condition().await;
@@ -231,7 +266,7 @@ pub(super) use renewed as renewed_reader;
 
 async fn acquire(scene: &Scene<'_>) {
     let began = Instant::now();
-    let result = scene.caller(scene.ttl()).await;
+    let result = scene.caller(scene.ttl()).acquire(OnDrop::Release).await;
     scene
         .assert_result(result.as_deref(), Busy, scene.ttl(), began)
         .await;
@@ -242,6 +277,7 @@ async fn previous_holder(scene: &Scene<'_>) -> Acquired {
         .locks
         .lock_all(&scene.names, PREVIOUS_TTL)
         .wait(WAIT)
+        .acquire(OnDrop::Release)
         .await
 }
 
@@ -255,7 +291,12 @@ async fn hand_off(
     let holder = holder.await.unwrap();
     let token = holder.token().to_owned();
     // The caller is not polled again until after the release, so it cannot notice a loss first.
-    let mut call = pin!(scene.caller(scene.ttl()).wait(WAIT).acquire());
+    let mut call = pin!(
+        scene
+            .caller(scene.ttl())
+            .wait(WAIT)
+            .acquire(OnDrop::Release)
+    );
     assert!(poll_once(call.as_mut()).is_pending());
     scene.apply_condition().await;
     if let Some(fault) = &fault {
@@ -285,7 +326,11 @@ async fn hand_off(
 
 async fn extend(scene: &Scene<'_>, fault: Option<Fault>) {
     let acquired = Instant::now();
-    let guard = scene.caller(PREVIOUS_TTL).await.unwrap();
+    let guard = scene
+        .caller(PREVIOUS_TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     let extension = async {
         if let Some(fault) = &fault {
             scene.fail_next_request(fault);
