@@ -74,6 +74,7 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
     loop {
         // This `max_hold` renews the lease without warning about a long hold.
         let lock = locks.lock("leader", TTL).max_hold(Duration::MAX);
+        // The writes of a step are safe to land late, so a dropped leader need not block the next one.
         match lock.wait(Duration::MAX).acquire(OnDrop::Release).await {
             Err(error) if error.is_unavailable() => eprintln!("cannot become the leader: {error}"),
             result => return result,

@@ -1,13 +1,14 @@
 //! A call is dropped while its write continues elsewhere, and another process then updates the same
 //! value. No update is lost, because the dropped call keeps its lock (guarantees 1 and 3).
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -17,6 +18,8 @@ use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
 use crate::frameworks::send_until_reset;
+
+mod stopped_work;
 
 /// Longer than any test takes. The tests shorten it in Redis once the late write has landed.
 const TTL: Duration = Duration::from_secs(600);
@@ -63,6 +66,7 @@ enum Api {
     Attribute,
     Run,
     RunWithLease,
+    GuardWithHold,
     /// The negative controls.
     AttributeWithRelease,
     RunWithRelease,
@@ -81,6 +85,12 @@ impl Api {
                     let lock = lock.release_on_cancel();
                     lock.run(counter.increment_slowly()).await
                 }
+                Self::GuardWithHold => {
+                    let guard = lock.acquire(OnDrop::Hold).await?;
+                    let outcome = counter.increment_slowly().await;
+                    guard.release().await;
+                    outcome
+                }
                 Self::RunWithLease => {
                     let write = counter.increment_slowly().boxed();
                     lock.run_with_lease(async move |_| write.await).await?
@@ -91,18 +101,21 @@ impl Api {
 }
 
 /// The process whose call is dropped.
-struct Service {
+struct Service<A = Api> {
     runtime: Runtime,
     locks: LockManager,
     counter: Arc<Counter>,
-    api: Api,
+    server: Arc<RedisServer>,
+    api: A,
 }
 
 impl Service {
     fn call(&self) -> BoxFuture<'static, Outcome> {
         self.api.call(&self.locks, &self.counter)
     }
+}
 
+impl<A> Service<A> {
     /// Runs `task` as a task of the service, and then waits until the call has been dropped.
     fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.block_on(async {
@@ -125,17 +138,24 @@ impl Service {
 
 /// Asserts that no update is lost if `drop_call` drops a call, unless that call releases its lock.
 fn assert_no_update_is_lost(drop_call: impl Fn(Service)) {
+    let cases = [
+        (Api::Attribute, 2),
+        (Api::Run, 2),
+        (Api::RunWithLease, 2),
+        (Api::GuardWithHold, 2),
+        (Api::AttributeWithRelease, 1),
+        (Api::RunWithRelease, 1),
+    ];
+    assert_updates(&cases, drop_call);
+}
+
+/// Asserts how many of two updates remain in each case, if `drop_call` stops the first one midway.
+fn assert_updates<A: Copy + Debug>(cases: &[(A, u64)], drop_call: impl Fn(Service<A>)) {
     let other = Builder::new_current_thread().enable_all().build().unwrap();
-    let server = other.block_on(RedisServer::start());
+    let server = Arc::new(other.block_on(RedisServer::start()));
     let next = other.block_on(patient().connect(&server.url())).unwrap();
     for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
-        for (api, expected) in [
-            (Api::Attribute, 2),
-            (Api::Run, 2),
-            (Api::RunWithLease, 2),
-            (Api::AttributeWithRelease, 1),
-            (Api::RunWithRelease, 1),
-        ] {
+        for &(api, expected) in cases {
             let runtime = builder.worker_threads(2).enable_all().build().unwrap();
             let flavor = runtime.handle().runtime_flavor();
             let locks = runtime.block_on(patient().connect(&server.url())).unwrap();
@@ -144,6 +164,7 @@ fn assert_no_update_is_lost(drop_call: impl Fn(Service)) {
                 runtime,
                 locks: locks.clone(),
                 counter: Arc::clone(&counter),
+                server: Arc::clone(&server),
                 api,
             });
             other.block_on(async {

@@ -52,7 +52,7 @@ async fn never_ends(id: u64) -> Outcome {
     pending().await
 }
 
-#[redis_lock(key = "overrun", ttl = TTL, on_lost = cancel)]
+#[redis_lock(key = "overrun", ttl = TTL, on_lost = cancel, on_cancel = release)]
 async fn overruns() -> Outcome {
     pending().await
 }

@@ -37,9 +37,10 @@ const ITEMS: &[(&str, &str)] = &[
     ),
     (
         "LockRequest",
-        "on_lost() release_on_cancel run() run_with_lease",
+        "acquire() on_lost() release_on_cancel run() run_with_lease",
     ),
     ("Locks", "are_all"),
+    ("OnDrop", ""),
     ("Problem", "done_is_ok name_key"),
     ("ReleaseOutcome", "NotHeld Unknown"),
     ("ScopeLayer", "finish_on_cancel"),

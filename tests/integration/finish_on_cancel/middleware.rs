@@ -33,13 +33,8 @@ async fn timeout_outside_the_layer_responds_and_lets_the_request_finish() {
     assert_eq!(shop.totals(), (1, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn timeout_inside_the_layer_drops_the_handler_and_is_named_in_the_warning() {
-    // The warning is logged at most once a minute for each function.
-    if tests::process::ran_in_separate_process().await {
-        return;
-    }
-    tokio::time::pause();
     for api in [Api::Attribute, Api::Run] {
         let (recorder, _installed) = Recorder::install();
         let (locks, shop) = (LockManager::in_memory(), Shop::new(api));
@@ -51,7 +46,7 @@ async fn timeout_inside_the_layer_drops_the_handler_and_is_named_in_the_warning(
         assert_eq!(post(&app, 7).await, StatusCode::CONFLICT);
         assert_eq!(post(&app, 8).await, StatusCode::GATEWAY_TIMEOUT);
         assert_eq!(shop.totals(), (2, 0));
-        assert_eq!(warnings(&recorder), ["body_cancelled"]);
+        assert_eq!(warnings(&recorder), ["body_cancelled"; 2]);
         let advice = "move timeout middleware outside";
         let warning = recorder.wait_for(|it| it.message.contains(advice)).await;
         assert_eq!(warning.blocked_for(), super::TTL.checked_sub(PATIENCE));

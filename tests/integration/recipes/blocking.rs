@@ -4,7 +4,7 @@ use tokio::runtime::Handle;
 
 fn compact(runtime: &Handle, locks: &LockManager, index: &Index) -> Result<(), LockError> {
     let lock = locks.lock("index", Duration::from_secs(30)).max_hold(Duration::from_secs(3600));
-    let guard = runtime.block_on(lock.acquire(OnDrop::Release))?;
+    let guard = runtime.block_on(lock.acquire(OnDrop::Hold))?;
     index.compact();
     runtime.block_on(guard.release());
     Ok(())

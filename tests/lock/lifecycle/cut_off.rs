@@ -1,4 +1,4 @@
-//! Work that is dropped midway leaves its locks to expire, because its writes can continue
+//! Work that is stopped midway leaves its locks to expire, because its writes can continue
 //! (guarantees 1 and 3).
 //!
 //! `integration/dropped_calls.rs` counts lost updates. `integration/shutdown.rs` and
@@ -15,6 +15,8 @@ use self::program::{
     owners_and_settings, protect, scope, settings, unlocked_body,
 };
 
+mod advice;
+mod guards;
 mod kept;
 mod program;
 mod reentered;

@@ -156,7 +156,13 @@ async fn assert_callers_can_leave(levels: [Level; 3]) {
         let locks = LockManager::in_memory();
         let found = observe(&locks, levels, ending).await;
         assert_eq!(found, expected, "{ending:?}: {case:?}");
-        let is_kept = matches!(ending, Ending::BothAreDropped) && !levels[0].has("on_cancel");
+        let is_kept = match ending {
+            Ending::BothAreDropped if !levels[0].has("on_cancel") => true,
+            Ending::OuterReturns => {
+                !levels[1].has("on_cancel") && !levels[0].has("on_cancel = release")
+            }
+            _ => false,
+        };
         let stays = is_retained || is_kept && is_covered;
         if stays || is_freed {
             let is_free = lock_exclusive(&locks, "order").await.is_ok();
@@ -176,6 +182,8 @@ async fn body_is_protected_as_if_its_callers_had_stayed() {
     let mut callers = levels!(on_cancel = release);
     callers.extend([
         level!(ttl = "1s"),
+        level!(ttl = "1s", renew),
+        level!(ttl = "1s", renew, hold_at_least = RETENTION),
         level!(ttl = "1s", on_cancel = hold),
         level!(ttl = "1s", on_cancel = finish),
     ]);
@@ -228,7 +236,7 @@ async fn renewal_of_a_dropped_middle_call_continues_on_redis() {
 #[tokio::test(start_paused = true)]
 async fn next_nested_call_waits_for_every_body_of_the_previous_one() {
     let locks = LockManager::in_memory();
-    let nested = |body| level!(ttl = "1s").call(&locks, body);
+    let nested = |body| level!(ttl = "1s", on_cancel = release).call(&locks, body);
     let finishing = |work| level!(ttl = "1s", on_cancel = finish).call(&locks, pause(work));
     let in_a_set = |call: Body| {
         let mut set = FuturesUnordered::from_iter([call]);

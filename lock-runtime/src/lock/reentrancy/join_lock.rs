@@ -36,8 +36,6 @@ struct JoinState {
     is_locked: bool,
     /// A holder with `on_cancel = hold` was dropped midway.
     is_abandoned: bool,
-    /// The body whose nested calls take this lock has ended or was dropped.
-    has_caller_ended: bool,
     /// The join lock of the calls that are nested in the holder.
     nested: Weak<JoinLock>,
     /// The ids of the waiters, in order of arrival.
@@ -90,10 +88,6 @@ impl JoinLock {
             return Err(ReentryFault::Abandoned);
         }
         Ok(permit)
-    }
-
-    pub(super) fn on_caller_ended(&self) {
-        lock(&self.state).has_caller_ended = true;
     }
 
     /// Wakes the holder and each body nested in it, because any of them may have outlived the others.
@@ -178,11 +172,6 @@ impl JoinPermit {
         for join_lock in self.locks() {
             lock(&join_lock.state).is_abandoned = true;
         }
-    }
-
-    /// Returns `true` if the body of any call that this one is nested in is still running.
-    pub(super) fn has_caller(&self) -> bool {
-        self.locks().any(|it| !lock(&it.state).has_caller_ended)
     }
 
     /// Returns the join locks that this call and its nested callers hold.

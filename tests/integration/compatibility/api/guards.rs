@@ -41,6 +41,7 @@ fn leases<'a>(lease: &'a Lease) {
 const _: fn(LockRequest, Duration) -> LockRequest = LockRequest::hold_after_ok;
 const _: fn(LockRequest, OnLost) -> LockRequest = LockRequest::on_lost;
 const _: fn(LockGuard) -> String = LockGuard::detach;
+const _: [OnDrop; 2] = [OnDrop::Hold, OnDrop::Release];
 const _: [OnLost; 2] = [OnLost::Continue, OnLost::Cancel];
 const _: fn(OnLost) -> bool = |value| matches!(value, OnLost::Continue | OnLost::Cancel);
 const _: () = {

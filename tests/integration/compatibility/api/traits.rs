@@ -12,9 +12,9 @@ use std::rc::Rc;
 use lock_runtime::{
     Credentials, Faults, FromLockError, HeldLock, Holder, KeyFault, Lease, Listing, LockError,
     LockErrorBuilder, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, LockRequest,
-    Locks, MAX_KEY_BYTES, MAX_KEYS, OptionFault, ReleaseOutcome, Server, ServerRole, Snapshot,
-    StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology, TopologyKind,
-    Unfinished, WaitingCall,
+    Locks, MAX_KEY_BYTES, MAX_KEYS, OnDrop, OptionFault, ReleaseOutcome, Server, ServerRole,
+    Snapshot, StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology,
+    TopologyKind, Unfinished, WaitingCall,
 };
 
 use super::{AppError, Reply};
@@ -36,7 +36,7 @@ have!(
     => [Clone + PartialEq + Eq + UnwindSafe + RefUnwindSafe]
 );
 have!(
-    LockErrorKind, OptionFault, ReleaseOutcome, ServerRole, StoreErrorKind, TopologyKind
+    LockErrorKind, OnDrop, OptionFault, ReleaseOutcome, ServerRole, StoreErrorKind, TopologyKind
     => [Copy + Clone + PartialEq + Eq + UnwindSafe + RefUnwindSafe]
 );
 have!(Credentials => [UnwindSafe + RefUnwindSafe]);

@@ -2,7 +2,9 @@
 
 use std::future::pending;
 
+use lock_runtime::{LockManager, OnDrop};
 use tests::poll::poll_once;
+use tokio::time::sleep;
 
 use super::*;
 
@@ -82,10 +84,14 @@ async fn give_up_on(app: &App, work: impl Future<Output = Outcome>) {
     }
 }
 
-/// The dropped calls keep only the locks that they have acquired themselves.
+#[redis_lock(key = "attribute", ttl = "1s", on_cancel = release)]
+async fn reading_step(work: Work) -> Outcome {
+    work.await
+}
+
 #[test]
-fn caller_that_continues_can_reenter_again_and_releases_its_lock() {
-    assert_kept_after_return(&["guard", "other"], |app| {
+fn caller_that_continues_can_reenter_again_and_keeps_its_lock() {
+    assert_kept_after_return(&["attribute", "guard", "other"], |app| {
         attribute(Box::pin(async move {
             give_up_on(
                 &app,
@@ -98,6 +104,33 @@ fn caller_that_continues_can_reenter_again_and_releases_its_lock() {
             step(Box::pin(async { Ok(()) })).await
         }))
     });
+}
+
+#[test]
+fn caller_releases_its_lock_after_it_has_dropped_a_call_with_on_cancel_release() {
+    assert_kept_after_return(&[], |app| {
+        attribute(Box::pin(async move {
+            give_up_on(&app, reading_step(app.write_under(&app.locks, "guard"))).await;
+            step(Box::pin(async { Ok(()) })).await
+        }))
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewal_continues_until_the_caller_of_a_dropped_call_ends() {
+    let locks = LockManager::in_memory();
+    let next = || locks.lock("attribute", TTL).acquire(OnDrop::Release);
+    let caller = locks.lock("attribute", TTL).renew().run(async {
+        drop(start(step(pending().boxed())));
+        sleep(3 * TTL).await;
+        assert!(next().await.unwrap_err().is_busy());
+        step(Box::pin(async { Ok(()) })).await
+    });
+    locks.scope(caller).await.unwrap();
+    sleep(TTL / 2).await;
+    assert!(next().await.unwrap_err().is_busy());
+    sleep(TTL / 2).await;
+    next().await.unwrap().release().await;
 }
 
 /// A nested call outlives the outermost one, which is still waiting to release the lock.
@@ -121,8 +154,8 @@ fn call_that_has_outlived_its_callers_keeps_the_lock() {
 
 /// The outermost call has returned, but the middle one is still running.
 #[test]
-fn middle_call_that_continues_decides_for_a_call_that_it_drops() {
-    assert_kept_after_return(&[], async |app| {
+fn middle_call_that_returns_keeps_the_lock_of_a_call_that_it_has_dropped() {
+    assert_kept_after_return(&["attribute"], async |app| {
         let (hand_over, other_task) = tokio::sync::oneshot::channel::<Work>();
         let (resume, resumed) = tokio::sync::oneshot::channel::<()>();
         let middle = step(Box::pin(async {

@@ -20,7 +20,7 @@ fn lock_with_on_cancel_release_is_released() {
     });
 }
 
-/// A nested call leaves the lock to its caller, as it does at any other cancellation.
+/// If both calls are dropped, the option of the outer one applies.
 #[test]
 fn outermost_call_decides_for_a_reentered_lock() {
     assert_kept_in_each_owner(&["kept"], async |app| {

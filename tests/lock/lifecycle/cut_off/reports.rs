@@ -1,10 +1,8 @@
 //! An operator who sees `Busy` for a kept key finds its cause and its duration in the log.
-//!
-//! Each test has its own functions, because a function is logged at most once a minute.
 
 use std::future::pending;
 
-use lock_runtime::{LockManager, OnDrop};
+use lock_runtime::{LockErrorKind, LockManager, OnDrop, OnLost};
 use tests::events::{Event, Recorder};
 use tokio::time::{sleep, timeout};
 
@@ -54,21 +52,167 @@ fn ttl_minus(seconds: u32) -> Option<Duration> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_function_is_logged_at_most_once_a_minute() {
-    locked!(pay, ttl = "2s");
-    locked!(refund, ttl = "2s");
-    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
-    for pause in [1, 1, 60, 0] {
-        drop_midway(&locks, pay(hang())).await;
-        drop_midway(&locks, refund(hang())).await;
-        sleep(pause * SECOND).await;
+async fn every_key_that_stays_is_logged() {
+    #[redis_lock(key = "order:<id>", for id in ids, ttl = TTL)]
+    async fn pay(ids: &[u32]) -> Outcome {
+        hang().await
     }
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    for ids in [&[1][..], &[2], &[3, 4, 5]] {
+        drop_midway(&locks, pay(ids)).await;
+    }
+    let keys = ["order:1", "order:2", "order:3", "order:4", "order:5"];
+    let kept = keys.map(|key| ("body_cancelled", key, ttl_minus(1)));
+    assert_reported(&recorder, &kept);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_waiters_are_logged_at_most_once_a_minute() {
+    locked!(busy, ttl = TTL, wait = TTL);
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let held = locks.lock("busy", TTL).acquire(OnDrop::Release);
+    let handler = async {
+        let _held = held.await?;
+        for pause in [0, 0, 60, 0] {
+            timeout(SECOND, busy(hang())).await.unwrap_err();
+            sleep(pause * SECOND).await;
+        }
+        Ok(())
+    };
+    protect(&locks, handler.boxed()).await.unwrap();
+    let warnings = warnings(&recorder);
+    let found = warnings.iter().map(|it| it.field("repeated"));
+    assert_eq!(found.collect::<Vec<_>>(), ["0", "2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn guard_with_hold_is_logged_with_advice_that_suits_a_guard() {
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let guard = locks.lock("guard", TTL).acquire(OnDrop::Hold);
+    drop(guard.await.unwrap());
+    assert_reported(&recorder, &[("body_cancelled", "guard", ttl_minus(0))]);
+    let message = &warnings(&recorder)[0].message;
+    let names = ["`release().await`", "`run`", "release_on_cancel"];
+    assert_eq!(names.map(|it| message.contains(it)), [true, true, false]);
+}
+
+/// The caller extends the lease after the drop, so an earlier event would give too short a time.
+#[tokio::test(start_paused = true)]
+async fn dropped_reentered_call_is_logged_once_when_its_caller_ends() {
+    locked!(pay, ttl = TTL);
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let caller = locks.lock("pay", TTL).run(async {
+        for _ in 0..2 {
+            timeout(SECOND, pay(hang())).await.unwrap_err();
+        }
+        let last_step = locks.lock("pay", 2 * TTL).run(async { Outcome::Ok(()) });
+        last_step.await
+    });
+    locks.scope(caller).await.unwrap();
+    assert_reported(&recorder, &[("body_cancelled", "pay", Some(2 * TTL))]);
+    let message = &warnings(&recorder)[0].message;
+    let names = ["::pay ", "`on_cancel = release`", "finish_on_cancel"];
+    assert_eq!(names.map(|it| message.contains(it)), [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn caller_with_hold_is_not_logged_for_the_reentered_call_that_is_dropped_with_it() {
+    locked!(pay, ttl = TTL, on_cancel = hold);
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let nested = locks.lock("pay", TTL).run(hang());
+    drop_midway(&locks, pay(nested.boxed())).await;
+    assert_reported(&recorder, &[]);
+}
+
+/// Deletes `keys` after a second, which must stop `call`.
+async fn lose(locks: &LockManager, keys: &[&str], call: impl Future<Output = Outcome>) {
+    let delete = async {
+        sleep(SECOND).await;
+        for key in keys {
+            assert!(locks.faults().unwrap().take_away(key));
+        }
+    };
+    let (outcome, ()) = tokio::join!(locks.scope(call), delete);
+    assert_eq!(outcome.unwrap_err().kind(), LockErrorKind::Lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_that_a_loss_stops_logs_only_the_keys_that_stay() {
+    for (keys, lost, staying) in [
+        (&["a"][..], &["a"][..], &[][..]),
+        (&["a", "b", "c"], &["a"], &["b", "c"]),
+        (&["a", "b", "c"], &["b", "c"], &["a"]),
+        (&["a", "b"], &["a", "b"], &[]),
+        // The lease reaches its deadline.
+        (&["a", "b"], &[], &[]),
+    ] {
+        let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+        let lock = locks.lock_all(keys.iter().copied(), TTL);
+        lose(&locks, lost, lock.on_lost(OnLost::Cancel).run(hang())).await;
+        let loss = if lost.is_empty() { "deadline" } else { "gone" };
+        let mut expected = vec![(loss, "a", None)];
+        expected.extend(
+            staying
+                .iter()
+                .map(|key| ("body_cancelled", *key, ttl_minus(1))),
+        );
+        assert_reported(&recorder, &expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn locks_inside_a_body_that_a_loss_stops_get_no_advice_on_clients() {
+    locked!(job, ttl = TTL, on_lost = cancel);
+    locked!(inner, ttl = TTL);
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let guards = [
+        locks.lock("release", TTL).acquire(OnDrop::Release),
+        locks.lock("hold", TTL).acquire(OnDrop::Hold),
+        locks.lock("expired", SECOND / 2).acquire(OnDrop::Hold),
+    ];
+    let work = async move {
+        let _guards = futures_util::future::try_join_all(guards).await?;
+        inner(hang()).await
+    };
+    lose(&locks, &["job"], job(work.boxed())).await;
+    let mut kept = warnings(&recorder);
+    kept.retain(|it| it.field("outcome") == "body_cancelled");
+    let keys: Vec<_> = kept.iter().map(|it| it.field("key")).collect();
+    assert_eq!(keys, ["lock:inner", "lock:release", "lock:hold"]);
+    for event in kept {
+        assert!(event.message.contains("`on_lost = cancel`"), "{event}");
+        assert!(!event.message.contains("finish"), "{event}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_request_reports_the_further_keys_of_its_first_lock() {
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    give_up_on(&locks, locks.lock_all(["a", "b"], TTL).run(hang())).await;
+    let kept = [
+        ("body_cancelled", "b", ttl_minus(1)),
+        ("request_unfinished", "a", ttl_minus(1)),
+    ];
+    assert_reported(&recorder, &kept);
+}
+
+#[test]
+fn unfinished_body_reports_its_further_keys() {
+    #[redis_lock(key = "a", key = "b", ttl = TTL, on_cancel = finish)]
+    async fn transfer() -> Outcome {
+        hang().await
+    }
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().start_paused(true).build().unwrap();
+    runtime.block_on(drop_midway(&locks, transfer()));
+    drop(runtime);
     let warnings = warnings(&recorder);
     let found = warnings
         .iter()
-        .map(|it| [it.field("key"), it.field("repeated")]);
-    let expected = ["0", "2"].map(|repeated| [["lock:pay", repeated], ["lock:refund", repeated]]);
-    assert_eq!(found.collect::<Vec<_>>(), expected.concat());
+        .map(|it| [it.field("outcome"), it.field("key")]);
+    let expected = [["body_unfinished", "lock:a"], ["body_cancelled", "lock:b"]];
+    assert_eq!(found.collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,7 +327,6 @@ async fn unfinished_request_does_not_report_a_released_key_as_blocked() {
     assert_reported(&recorder, &[("request_unfinished", "first", None)]);
 }
 
-/// One function waits and then runs, and the waiter's warning must not use up its limit.
 #[tokio::test(start_paused = true)]
 async fn waiter_and_body_that_a_protected_handler_drops_are_both_logged() {
     locked!(first, ttl = TTL);

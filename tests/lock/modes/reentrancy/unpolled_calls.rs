@@ -67,7 +67,7 @@ mod unpolled_nested_call_with_renewal {
 
     use super::*;
 
-    #[redis_lock(key = "order:<id>", ttl = "10ms", manager = locks)]
+    #[redis_lock(key = "order:<id>", ttl = "10ms", manager = locks, on_cancel = release)]
     async fn callee(locks: &LockManager, id: u64) -> Result<(), LockError> {
         tokio::time::sleep(Duration::from_millis(5)).await;
         Ok(())

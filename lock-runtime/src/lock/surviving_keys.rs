@@ -1,0 +1,53 @@
+//! Finds the keys of a lost lease that still block other callers.
+//!
+//! A multi-key lease is lost as soon as one key is gone, and the reply that shows the loss does not
+//! name that key. The other keys are left to expire if the loss stops the body, and only they are
+//! reported.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use crate::lock::catch_panic;
+use crate::lock::lease::LeaseRef;
+use crate::observe::{self, DropContext, StoppedWork};
+
+/// The keys that may have survived the loss. They are reported when this is dropped, so a caller
+/// that leaves early cannot hide them.
+pub(crate) struct SurvivingKeys {
+    lease: LeaseRef,
+    keys: Vec<Arc<str>>,
+}
+
+impl SurvivingKeys {
+    /// Returns `None` if all keys are known to be lost.
+    pub(super) fn of(lease: &LeaseRef) -> Option<Self> {
+        lease.may_have_valid_keys().then(|| Self {
+            lease: lease.clone(),
+            keys: lease.target.keys.to_vec(),
+        })
+    }
+
+    /// Checks all keys in one round trip, and reports those that are not known to be gone.
+    pub(crate) async fn report(mut self) {
+        let lease = &self.lease;
+        let checks = self.keys.iter().map(|key| async move {
+            let lock = lease.for_key(key);
+            let check = catch_panic(lease.manager.backend.check(&lock.target)).await;
+            check.ok().is_none_or(|it| it.held).then(|| Arc::clone(key))
+        });
+        let surviving = join_all(checks).await;
+        self.keys = surviving.into_iter().flatten().collect();
+    }
+}
+
+impl Drop for SurvivingKeys {
+    fn drop(&mut self) {
+        observe::body_cancelled(
+            &self.lease,
+            &self.keys,
+            StoppedWork::Call,
+            DropContext::Lost,
+        );
+    }
+}
