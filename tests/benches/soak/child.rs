@@ -22,7 +22,7 @@ use crate::database::Database;
 use crate::network::AddressMap;
 use crate::tally::Tally;
 use crate::topology::Topology;
-use crate::{Scale, fleet, hand_off, naive, rivals, workload};
+use crate::{Scale, fleet, hand_off, naive, rivals, stopped_work, workload};
 
 const CONFIG_VARIABLE: &str = "LOCK_RUNTIME_SOAK";
 /// The line that a child prints after a clean shutdown.
@@ -61,12 +61,13 @@ pub(crate) struct ChildConfig {
 impl ChildConfig {
     pub(crate) fn from_env() -> Option<Self> {
         let words = env::var(CONFIG_VARIABLE).ok()?;
-        let words: Vec<&str> = words.splitn(10, ' ').collect();
+        let words: Vec<&str> = words.splitn(11, ' ').collect();
         let [
             lock,
             topology,
             tasks,
             keys,
+            stops_work,
             url,
             proxies,
             seed,
@@ -88,6 +89,7 @@ impl ChildConfig {
             scale: Scale {
                 tasks: count(tasks),
                 keys: count(keys),
+                stops_work: stops_work == "true",
             },
             url: url.into(),
             proxies: AddressMap::parse(proxies).expect("the parent passes valid arguments"),
@@ -103,7 +105,12 @@ impl ChildConfig {
         let Self {
             lock,
             topology,
-            scale: Scale { tasks, keys },
+            scale:
+                Scale {
+                    tasks,
+                    keys,
+                    stops_work,
+                },
             url,
             proxies,
             seed,
@@ -122,7 +129,7 @@ impl ChildConfig {
         command
             .env(
                 CONFIG_VARIABLE,
-                format!("{lock} {topology} {tasks} {keys} {url} {proxies} {seed} {number} {database} {file}"),
+                format!("{lock} {topology} {tasks} {keys} {stops_work} {url} {proxies} {seed} {number} {database} {file}"),
             )
             .stderr(Stdio::inherit());
         Process::spawn_interactive(&mut command).expect("the child process starts")
@@ -145,22 +152,29 @@ impl ChildConfig {
             .clone();
         let mut watchdog = JoinSet::new();
         match (self.lock, self.topology) {
-            (Lock::Product, topology) => {
+            (lock, topology) if lock == Lock::Product || self.scale.stops_work => {
                 let locks =
                     workload::connect(&self.url, &self.proxies, self.number, topology.replicas())
                         .await;
                 lock_runtime::set_global_manager(locks.clone()).expect("a child has one manager");
-                workers.for_each(|worker| drop(tasks.spawn(workload::work(worker, locks.clone()))));
+                if lock == Lock::Product {
+                    workers.for_each(|worker| {
+                        drop(tasks.spawn(workload::work(worker, locks.clone())))
+                    });
+                }
+                if self.scale.stops_work {
+                    stopped_work::spawn(&mut tasks, &spare, &locks, lock);
+                }
                 watchdog.spawn(workload::watch_for_stalls(
                     spare.calls.clone(),
                     locks.clone(),
                 ));
                 managers.push(locks);
             }
-            (Lock::Control, Topology::Single) => {
+            (_, Topology::Single) => {
                 workers.for_each(|worker| drop(tasks.spawn(naive::work(worker, self.url.clone()))));
             }
-            (Lock::Control, topology) => {
+            (_, topology) => {
                 let rivals = rivals::connect(&self.url, &self.proxies, self.number, topology).await;
                 workers.for_each(|worker| drop(tasks.spawn(rivals::work(worker, rivals.clone()))));
                 managers.extend(rivals);

@@ -26,6 +26,8 @@
 //! that period, no call may fail with `Busy` or be delayed while its keys are free.
 //! [`tests::bystanders`] has the exact rules of these "bystander checks".
 //!
+//! `--stopped-work` adds tasks that drop default calls and guards midway. See [`stopped_work`].
+//!
 //! For a given commit, the faults depend only on the seed, which is printed first. `--seed` replays
 //! them, and `--verbose` prints each one. `--only 'black hole,reset'` selects the kinds of faults
 //! whose names contain one of these texts.
@@ -62,6 +64,7 @@ mod recovery;
 mod report;
 mod rivals;
 mod servers;
+mod stopped_work;
 mod tally;
 mod topology;
 mod workload;
@@ -76,16 +79,23 @@ struct Scale {
     /// The number of tasks in each child.
     tasks: u64,
     keys: u64,
+    /// Each child also runs the tasks of [`stopped_work`].
+    stops_work: bool,
 }
 
 impl Scale {
     const PRODUCT: Self = Self {
         tasks: 64,
         keys: 192,
+        stops_work: false,
     };
     /// The workload of the negative control. It has few keys, so that its broken lock causes a
     /// violation within a few seconds.
-    const CONTROL: Self = Self { tasks: 16, keys: 8 };
+    const CONTROL: Self = Self {
+        tasks: 16,
+        keys: 8,
+        stops_work: false,
+    };
 }
 
 struct Options {
@@ -126,6 +136,7 @@ impl Options {
                     options.scale.keys = words.next()?.parse().ok().filter(|keys| *keys > 1)?;
                 }
                 "--only" => options.only = Some(words.next()?.clone()),
+                "--stopped-work" => options.scale.stops_work = true,
                 "--verbose" => options.verbose = true,
                 _ => return None,
             }
@@ -143,15 +154,21 @@ impl Options {
             seconds,
             seed,
             topology,
-            scale: Scale { tasks, keys },
+            scale:
+                Scale {
+                    tasks,
+                    keys,
+                    stops_work,
+                },
             only,
             ..
         } = self;
         let only = only.as_ref().map(|only| format!(" --only '{only}'"));
         format!(
             "cargo bench -p benches --bench soak -- --topology {} --seconds {seconds} --seed {seed} --tasks {tasks} \
-             --keys {keys} --verbose{}",
+             --keys {keys} --verbose{}{}",
             topology.name(),
+            if *stops_work { " --stopped-work" } else { "" },
             only.unwrap_or_default()
         )
     }
@@ -175,10 +192,10 @@ async fn main() -> ExitCode {
         };
     }
     let Some(options) = Options::parse(&args) else {
-        let Scale { tasks, keys } = Scale::PRODUCT;
+        let Scale { tasks, keys, .. } = Scale::PRODUCT;
         eprintln!(
             "options: --topology single|sentinel|cluster|resharding|quorum, --seconds N (60), --seed N (random), --tasks N (per \
-             process, {tasks}), --keys N ({keys}), --only FAULT,FAULT, --verbose; or --check FILE"
+             process, {tasks}), --keys N ({keys}), --only FAULT,FAULT, --stopped-work, --verbose; or --check FILE"
         );
         return ExitCode::from(2);
     };
@@ -221,7 +238,10 @@ async fn soak(options: Options) -> bool {
         missing.extend(absent.map(|kind| format!("fault of the kind {kind:?}")));
     }
     let control = Options {
-        scale: Scale::CONTROL,
+        scale: Scale {
+            stops_work: options.scale.stops_work,
+            ..Scale::CONTROL
+        },
         ..options
     };
     let control = fleet::run(Lock::Control, &control, faults::for_control(topology)).await;

@@ -10,6 +10,7 @@ use crate::child::Lock;
 use crate::contention::Contention;
 use crate::faults::HOLDER_STALLED;
 use crate::fleet::Outcome;
+use crate::stopped_work::{SERVED, STOPPED};
 use crate::tally::Counts;
 use crate::topology::Topology;
 use crate::{CHILDREN, Scale};
@@ -21,6 +22,8 @@ const MAX_DESCRIBED: usize = 3;
 pub(crate) fn print(outcome: &Outcome) -> usize {
     let title = if outcome.lock == Lock::Product {
         "#[redis_lock]"
+    } else if outcome.scale.stops_work {
+        "dropped calls that release their locks"
     } else {
         outcome.topology.control_bug()
     };
@@ -28,7 +31,11 @@ pub(crate) fn print(outcome: &Outcome) -> usize {
     let line = |name: &str, text: &str| println!("  {name:<11} {text}");
     let Outcome {
         lock,
-        scale: Scale { tasks, keys },
+        scale: Scale {
+            tasks,
+            keys,
+            stops_work,
+        },
         took,
         faults,
         counts,
@@ -61,6 +68,13 @@ pub(crate) fn print(outcome: &Outcome) -> usize {
         "calls",
         &format!("{}: {}", counts.get("calls"), calls(counts)),
     );
+    if *stops_work {
+        let [stopped, served] = [STOPPED, SERVED].map(|name| counts.get(name));
+        line(
+            "stopped",
+            &format!("{stopped} bodies, and {served} waiters were served afterwards"),
+        );
+    }
     // Requests are counted by proxies, which not every topology has.
     match ["lock granted", "requests"].map(|name| counts.get(name)) {
         [grants, 0] => line("grants", &grants.to_string()),
@@ -171,6 +185,10 @@ pub(crate) fn missing(outcome: &Outcome) -> Vec<String> {
     } = outcome;
     let all = [
         ("section", history.is_empty()),
+        (
+            "waiter that was served after stopped work",
+            outcome.scale.stops_work && counts.get(SERVED) == 0,
+        ),
         ("stalled holder", faults.get(HOLDER_STALLED) == 0),
         // Each grant needs a request, so fewer requests mean that clients bypassed the proxies.
         (

@@ -296,6 +296,11 @@ impl CriticalSection<'_> {
         }
     }
 
+    /// Returns the sections, which then last until they are dropped, and not only as long as the body.
+    pub(crate) fn outlive_body(mut self) -> Vec<Section> {
+        std::mem::take(&mut self.sections)
+    }
+
     /// Ends the critical section, and records that the retained keys block other callers until
     /// `held_until` or the local deadline, whichever comes first.
     pub(crate) fn leave(mut self, body: &Body, held_until: Instant) {
