@@ -81,11 +81,13 @@ async fn ls_and_show_print_text_and_json() {
     }
     // A service may lock a key that itself starts with `lock:`, so that the Redis key has the
     // prefix twice.
-    let twice = locks
-        .lock("lock:order:124", TTL)
+    let doubled = patient().prefix("lock:lock:").connect(&server.url()).await;
+    let twice = doubled
+        .unwrap()
+        .lock("order:124", TTL)
         .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+        .await;
+    let twice = twice.unwrap();
     assert!(
         run(&server, &["show", "lock:order:124"])
             .await

@@ -31,6 +31,21 @@ async fn run_subcommand_always_strips_the_lock_prefix_from_its_key_argument() {
     );
 }
 
+#[tokio::test]
+async fn run_subcommand_locks_a_whole_redis_key_that_has_the_prefix_twice() {
+    let server = RedisServer::start().await;
+    for (prefix, key) in [("lock:", "lock:lock:job"), ("shop:", "shop:shop:job")] {
+        let retained = ["--hold-at-least", "10m", "--", "true"];
+        let args = [&["run", "--prefix", prefix, key], &retained[..]].concat();
+        let (status, _, errors) = run(&server, &args).await;
+        assert_eq!(status, 0, "{errors}");
+        assert_eq!(server.keys(&format!("{prefix}*")).await, [key]);
+        let (status, _, errors) = run(&server, &args).await;
+        assert_eq!(status, 75, "{errors}");
+        assert!(errors.contains(&format!("not started: {key}:")), "{errors}");
+    }
+}
+
 /// A key that a script has read from a file with Windows line endings must not become another lock
 /// (guarantee 1).
 #[tokio::test]

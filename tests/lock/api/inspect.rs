@@ -338,20 +338,20 @@ async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
 
 #[tokio::test]
 async fn name_that_starts_with_the_prefix_keeps_its_meaning() {
-    for backend in crate::support::backends().await {
-        let locks = &backend.locks;
-        let short = locks.lock("a", TTL).acquire(OnDrop::Release).await.unwrap();
-        let long = locks
-            .lock("lock:a", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+    #[lock_runtime::redis_lock(key = "<'lock:'>a", ttl = TTL, manager = locks, lease = long)]
+    async fn check(locks: &LockManager) -> Result<(), lock_runtime::LockError> {
+        let short = locks.lock("a", TTL).acquire(OnDrop::Release).await?;
         assert_eq!(inspect_held(locks, "lock:a").await.key, long.key());
         assert_eq!(inspect_held(locks, long.key()).await.key, long.key());
         // The token selects the lock.
-        assert!(locks.remove(short.key(), short.token()).await.unwrap());
-        assert_eq!(locks.inspect("a").await.unwrap(), None);
-        assert!(locks.remove("lock:a", long.token()).await.unwrap());
+        assert!(locks.remove(short.key(), short.token()).await?);
+        assert_eq!(locks.inspect("a").await?, None);
+        assert!(locks.remove("lock:a", long.token()).await?);
+        Ok(())
+    }
+
+    for backend in crate::support::backends().await {
+        check(&backend.locks).await.unwrap();
     }
 }
 

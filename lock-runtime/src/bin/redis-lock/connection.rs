@@ -64,7 +64,20 @@ impl ConnectionArgs {
     }
 
     pub(crate) async fn connect(&self) -> Result<LockManager, Failure> {
-        let mut builder = LockManager::builder().prefix(&*self.prefix).owner(owner());
+        self.connect_with(&self.prefix).await
+    }
+
+    /// Returns the prefix and the key with which a manager locks `text`, whose prefix is optional.
+    pub(crate) fn split_key<'a>(&'a self, text: &'a str) -> (&'a str, &'a str) {
+        match self.strip_prefix(text) {
+            // This is a whole Redis key. A manager would reject the second prefix as a mistake.
+            Some(key) if self.strip_prefix(key).is_some() => ("", text),
+            key => (&self.prefix, key.unwrap_or(text)),
+        }
+    }
+
+    pub(crate) async fn connect_with(&self, prefix: &str) -> Result<LockManager, Failure> {
+        let mut builder = LockManager::builder().prefix(prefix).owner(owner());
         if let Some(timeout) = self.connect_timeout {
             builder = builder.connect_timeout(timeout);
         }
