@@ -10,6 +10,7 @@ pub mod diagnostics;
 pub mod drops;
 pub mod fragments;
 pub mod instrumented;
+pub mod json_values;
 pub mod key_part;
 pub mod lookalikes;
 pub mod outputs;

@@ -36,8 +36,8 @@ fn a_key_becomes_a_call_for_each_part() {
         ),
         (
             "fn f(id: u8)",
-            "<id:08>",
-            "key.place(\"id\",::core::format_args!(\"{:08}\",id));",
+            "<id:08x>",
+            "key.place(\"id\",::core::format_args!(\"{:08x}\",id));",
         ),
         (
             "fn f(&self)",
@@ -297,15 +297,14 @@ fn hash_tags_and_ordinary_text_are_accepted() {
     }
 }
 
-/// Padding with spaces hides nothing, and a value formatted as hex may not implement `Display`.
+/// A value formatted as hex may not implement `Display`.
 #[test]
 fn a_value_is_checked_without_a_format_that_could_hide_that_it_is_empty() {
     for (spec, check) in [
         ("_^8", Some("display_as")),
         ("#?", Some("debug_as")),
-        (" ^8", None),
         ("_^8x", None),
-        ("08", None),
+        ("08", Some("display_as")),
     ] {
         assert_eq!(checking_method(spec), check, "{spec}");
     }
