@@ -219,20 +219,6 @@ mod hold_after_ok {
         assert!(retry.downcast_ref().is_some_and(LockError::is_retryable));
         assert_eq!(balance(&db, 7).unwrap(), 100);
     }
-
-    #[tokio::test]
-    async fn read_lock_and_semaphore_admit_a_duplicate() {
-        let (locks, hour) = (LockManager::in_memory(), Duration::from_secs(3600));
-        for _ in 0..2 {
-            for lock in [
-                locks.lock("a", hour).shared(),
-                locks.lock("b", hour).permits(2),
-            ] {
-                let work = async { Ok::<_, LockError>(()) };
-                lock.hold_after_ok(hour).run(work).await.unwrap();
-            }
-        }
-    }
 }
 
 /// A documented limit: like any other caller, a middleware commits after the lock is released.

@@ -294,7 +294,8 @@ fn variables_have_names_that_no_item_has() {
     }
 
     for options in [
-        "wait = \"1s\", renew, max_hold = \"1m\", on_lost = cancel, hold_after_ok = \"1s\", permits = 3, lease = lock",
+        "wait = \"1s\", renew, max_hold = \"1m\", on_lost = cancel, hold_after_ok = \"1s\", lease = lock",
+        "permits = 3",
         "hold_at_least = \"1s\", release = background, fenced, lease = lock, tag = id, manager = id, or_else = f",
         "key = \"p:<sku:*^4>:<sku.len()>:<sku:?>\", for sku in id, if_empty = run, shared",
     ] {

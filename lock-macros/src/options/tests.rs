@@ -18,7 +18,8 @@ fn valid_combinations_are_accepted() {
         "key = \"o\", for x in y, ttl = \"30s\", hold_at_least = \"5s\"",
         "key = \"o\", ttl = \"30s\", hold_at_least = \"30s\"",
         "key = \"o\", ttl = \"30s\", renew, hold_at_least = \"5m\"",
-        "key = \"o\", ttl = \"30s\", shared, hold_after_ok = \"50s\"",
+        "key = \"o\", ttl = \"30s\", hold_after_ok = \"50s\"",
+        "key = \"o\", ttl = \"30s\", shared, hold_at_least = \"5s\"",
         "key = \"o\", ttl = \"30s\", permits = 3",
         "key = \"o\", ttl = \"30s\", fenced, lease = lock",
         "key = r#\"o\"#, ttl = if a { b } else { c }",
@@ -214,6 +215,8 @@ fn errors_point_at_their_cause() {
     for (options, at) in [
         ("shared, permits = 3", "permits"),
         ("permits = 3, shared", "shared"),
+        ("shared, hold_after_ok = \"1s\"", "hold_after_ok"),
+        ("hold_after_ok = \"1s\", permits = n", "permits"),
         (
             "hold_after_ok = \"1s\", hold_at_least = \"1s\"",
             "hold_at_least",

@@ -421,7 +421,6 @@ mod pitfall_42_items_named_like_variables {
         on_lost = cancel,
         hold_after_ok = "1ms",
         release = background,
-        permits = 3,
         lease = lock,
         tag = id
     )]

@@ -271,12 +271,17 @@ mod pitfall_14_style_lints {
         for id in ids,
         ttl = "30s",
         hold_after_ok = "1s",
-        permits = 3,
         or_else = Err
     )]
     async fn everything_else(ids: &[u8]) -> Outcome<usize> {
         tick().await;
         Ok(ids.len())
+    }
+
+    #[redis_lock(key = "o", ttl = "30s", permits = 3)]
+    async fn with_permits() -> Outcome<()> {
+        tick().await;
+        Ok(())
     }
 
     #[redis_lock(key = "o", ttl = "30s", or_else = |_| 0)]
@@ -298,6 +303,7 @@ mod pitfall_14_style_lints {
         let locks = LockManager::builder().prefix("").build_in_memory();
         assert_eq!(run(everything(&locks, 1, (2,), "abc")), 7);
         assert_eq!(run(everything_else(&[1, 2])).unwrap(), 2);
+        run(with_permits()).unwrap();
     }
 }
 

@@ -42,4 +42,14 @@ async fn m(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
+#[redis_lock(key = "o:<id>", ttl = "30s", shared, hold_after_ok = "1h")]
+async fn n(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[redis_lock(key = "o:<id>", ttl = "30s", hold_after_ok = "1h", permits = 3)]
+async fn o(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
 fn main() {}

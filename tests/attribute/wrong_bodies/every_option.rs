@@ -12,7 +12,6 @@ use lock_runtime::LockError;
         on_lost = cancel,
         hold_after_ok = "1s",
         release = background,
-        shared,
         tag = name,
         lease = _lock,
     )

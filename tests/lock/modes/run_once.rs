@@ -1,6 +1,7 @@
 //! Running once: `hold_at_least` and `hold_after_ok` retain the key after the body (guarantee 2).
 
 mod release_paths;
+mod shared_locks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -30,12 +30,22 @@ async fn expressions(id: u64, time: Duration, most: u32) -> Done {
     Ok(())
 }
 
-#[redis_lock(key = "pay:<id>", ttl = "30s", hold_after_ok = "10m", permits = 3)]
+#[redis_lock(key = "pay:<id>", ttl = "30s", hold_after_ok = "10m")]
 async fn kept(id: u64) -> Done {
     Ok(())
 }
 
-#[redis_lock(key = "pay:<id>", ttl = "30s", hold_after_ok = T, shared)]
+#[redis_lock(key = "pay:<id>", ttl = "30s", permits = 3)]
+async fn limited(id: u64) -> Done {
+    Ok(())
+}
+
+#[redis_lock(key = "pay:<id>", ttl = "30s", shared)]
+async fn reader(id: u64) -> Done {
+    Ok(())
+}
+
+#[redis_lock(key = "pay:<id>", ttl = "30s", hold_after_ok = T)]
 async fn own_return_type(id: u64) -> Reply {
     Reply(200)
 }
