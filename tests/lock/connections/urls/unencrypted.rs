@@ -1,5 +1,9 @@
 //! Guarantee 8: a `redis://` URL whose options expect TLS never sends its password in clear text.
 
+use std::net::TcpListener;
+
+use lock_runtime::LockManager;
+
 use super::{assert_accepted_everywhere, assert_rejected, assert_rejected_everywhere};
 
 async fn assert_advise_tls(queries: &[&str]) {
@@ -32,6 +36,27 @@ async fn option_that_requests_verification_is_rejected() {
     .await;
 }
 
+/// Other clients use TLS without verification for such a URL.
+#[tokio::test]
+async fn option_that_turns_verification_off_is_rejected() {
+    assert_advise_tls(&[
+        "ssl_cert_reqs=CERT_NONE",
+        "ssl_cert_reqs=none",
+        "ssl_cert_reqs=optional",
+        "ssl_check_hostname=false",
+        "ssl[verify_peer]=0",
+        "ssl%5Bverify_peer_name%5D=0",
+        "ssl_params[verify_mode]=0",
+        "verifyPeer=NONE",
+        "rejectUnauthorized=0",
+        "insecure=true",
+        "skip_verify",
+        "timeout=5;ssl_cert_reqs=none",
+        "ssl=&ssl_cert_reqs=none",
+    ])
+    .await;
+}
+
 #[tokio::test]
 async fn option_that_configures_tls_is_rejected() {
     assert_advise_tls(&[
@@ -45,6 +70,9 @@ async fn option_that_configures_tls_is_rejected() {
         "cert=client.pem",
         "certfile=client.pem",
         "keyfile=client.key",
+        "ssl_ca_certs=None",
+        "ssl_validate_ocsp=False",
+        "ssl_handshake_timeout=5",
         // These values turn a switch off, as in `verifyPeer=CA` and `scheme=redis`.
         "ca_path=/ca",
         "sni=redis",
@@ -103,15 +131,38 @@ async fn tls_for_the_sentinels_alone_does_not_protect_the_primary() {
     .await;
 }
 
+/// Follows the advice of the error.
+#[tokio::test]
+async fn tls_scheme_accepts_an_option_that_turns_verification_off() {
+    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let hosts = listeners.each_ref().map(|it| it.local_addr().unwrap());
+    let all = hosts.map(|host| host.to_string()).join(",");
+    for url in [
+        format!("rediss://{}", hosts[0]),
+        format!("rediss+sentinel://{all}/locks"),
+        format!("rediss+cluster://{all}"),
+        format!("rediss+quorum://{all}"),
+    ] {
+        for query in [
+            "ssl_cert_reqs=CERT_NONE&ssl_check_hostname=false",
+            "ssl[verify_peer]=0&ssl[verify_peer_name]=0",
+        ] {
+            LockManager::connect_lazy(&format!("{url}?{query}")).unwrap();
+        }
+    }
+}
+
 #[tokio::test]
 async fn url_that_turns_tls_off_or_leaves_the_option_unset_connects() {
     assert_accepted_everywhere(&[
         "ssl=false&ssl_verify=true&ssl_ca_certs=ca.pem",
         "rejectUnauthorized=true&insecure=false&tls=0",
         "ssl_verify=true&sslmode=disable",
-        "ssl_verify=false&rejectUnauthorized=0&insecure=true&skip_verify",
+        "ssl_cert_reqs=CERT_NONE&ssl_check_hostname=false&ssl[verify_peer]=0&ssl=false",
+        "useSSL=no&insecure=true&skip_verify&ssl_ca_certs=None&ssl_handshake_timeout=5",
         "ssl_verify=&insecure=&ssl_ca_certs=",
-        "ssl_ca_certs=None&ssl_validate_ocsp=False&ssl_handshake_timeout=5",
+        "ssl_enable=false&tls_enable=0",
+        "ssl_required=false&tls_required=off",
     ])
     .await;
 }
