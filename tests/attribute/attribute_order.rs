@@ -1,7 +1,6 @@
 //! The attributes below `#[redis_lock]` run outside the lock, so one that would commit a
 //! transaction after the release is a compile error (guarantee 1).
 
-use attributes::transactional;
 use futures_util::future::BoxFuture;
 use lock_runtime::{LockError, redis_lock};
 use tests::calls::{run, run_while_held, run_with_keys};
@@ -76,29 +75,23 @@ fn transaction_attribute_below_the_lock_is_an_error() {
 }
 
 #[test]
-fn no_other_lint_level_permits_a_transaction_attribute() {
+fn no_lint_level_permits_a_transaction_attribute() {
     let cases = [
-        "LOCK #[cfg_attr(off, allow(deprecated))] #[transactional] // fails",
-        "LOCK #[allow(unused, reason = \"deprecated\")] #[transactional] // fails",
-        "LOCK #[warn(deprecated)] #[transactional] // fails",
+        "#[allow(deprecated)] LOCK #[transactional] // fails",
+        "LOCK #[allow(unused, deprecated)] #[transactional] // fails",
+        "LOCK #[cfg_attr(on, allow(deprecated))] #[transactional] // fails",
         "#[allow(warnings)] LOCK #[transactional] // fails",
     ];
-    let in_a_module = format!(
-        "#[allow(deprecated)] pub mod shop {{ use super::*; {} }}",
-        on_each_function("LOCK #[transactional] // fails")
-    );
-    assert_marked_lines_fail(cases.map(on_each_function).into_iter().chain([in_a_module]));
+    assert_marked_lines_fail(cases.map(on_each_function));
 }
 
+/// Follows the advice for an attribute whose name only looks like a transaction.
 #[test]
-fn allow_deprecated_on_the_function_permits_a_transaction_attribute() {
-    let cases = [
-        "#[allow(deprecated)] LOCK #[transactional]",
-        "#[allow(deprecated)] LOCK LOCK #[transactional]",
-        "LOCK #[allow(unused, deprecated, reason = \"it only reads\")] #[transactional]",
-        "LOCK #[transactional] #[cfg_attr(on, allow(deprecated))]",
-    ];
-    assert_compiles(cases.map(on_each_function));
+fn attribute_that_is_imported_under_another_name_is_accepted() {
+    let functions = on_each_function("LOCK #[outside_lock]");
+    assert_compiles([format!(
+        "use attributes::transactional as outside_lock; {functions}"
+    )]);
 }
 
 #[test]
@@ -140,14 +133,15 @@ fn only_a_name_that_suggests_a_transaction_is_an_error() {
 
 /// Guarantee 1: if the attributes were reordered, `transactional` would discard the lock.
 #[test]
-fn function_with_a_permitted_transaction_attribute_keeps_its_lock() {
+fn function_with_a_renamed_attribute_keeps_its_lock() {
+    use attributes::transactional as outside_lock;
+
     async fn in_transaction<T>(body: impl Future<Output = T>) -> T {
         body.await
     }
 
-    #[allow(deprecated, reason = "the transaction commits no locked data")]
     #[redis_lock(key = "stock", ttl = "30s")]
-    #[transactional]
+    #[outside_lock]
     async fn sell() -> Result<u8, LockError> {
         Ok(7)
     }
