@@ -269,6 +269,14 @@ struct Unconfirmed {
 impl Unconfirmed {
     /// The last member has two shards. The second key belongs on `shard`, and the first on shard 0.
     async fn start(shard: usize, is_acquire_reply_lost: bool) -> Self {
+        let timeout = Fault::ReplaceReply(b"-ERR Connection timed out\r\n".into());
+        let held = Self::start_with(shard, usize::from(!is_acquire_reply_lost), timeout).await;
+        held.wait_for_keys_on_last().await;
+        held
+    }
+
+    /// Applies `fault` to the last member's first script for the key at this index.
+    async fn start_with(shard: usize, key: usize, fault: Fault) -> Self {
         let members = join_all([1, 1, 2].map(|shards| Sharded::start(shards, IGNORES_TAGS))).await;
         let last = &members[2];
         let names = [last.name_on(0, "a").await, last.name_on(shard, "b").await];
@@ -281,24 +289,26 @@ impl Unconfirmed {
         for member in &members {
             join_all(member.shards.iter().map(RedisServer::load_scripts)).await;
         }
-        let key = format!("lock:{}", names[usize::from(!is_acquire_reply_lost)]);
+        let key = format!("lock:{}", names[key]);
         let fails = move |command: &Command| command.args.get(3) == Some(&key.as_bytes().to_vec());
-        let timeout = Fault::ReplaceReply(b"-ERR Connection timed out\r\n".into());
-        links[2].next_where(fails.clone(), timeout);
+        links[2].next_where(fails.clone(), fault);
         let guard = locks
             .lock_all(&names, TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
         links[2].wait_for_where(fails).await;
-        let has_keys = async || last.shards[0].keys("*").await.len() == 2;
-        eventually("the last member has the keys", PATIENCE, has_keys).await;
         Self {
             members,
             links,
             names,
             guard,
         }
+    }
+
+    async fn wait_for_keys_on_last(&self) {
+        let has_keys = async || self.members[2].shards[0].keys("*").await.len() == 2;
+        eventually("the last member has the keys", PATIENCE, has_keys).await;
     }
 
     /// Deletes the keys on the first member, as their expiry would while its proxy is down.
@@ -333,6 +343,48 @@ async fn unconfirmed_keys_do_not_hide_a_loss_from_the_release_through_twemproxy(
     let held = Unconfirmed::start(1, false).await;
     held.expire_on_first().await;
     assert_ne!(held.guard.release().await, ReleaseOutcome::Released);
+    let is_empty = async || held.members[2].keys().await.is_empty();
+    eventually("no key remains", PATIENCE, is_empty).await;
+}
+
+/// The last member's grant arrives after a repair has found the keys apart and released them.
+#[tokio::test]
+async fn late_grant_of_misplaced_keys_does_not_extend_a_quorum_lease_through_twemproxy() {
+    let held = Unconfirmed::start_with(1, 0, Fault::HoldRequest).await;
+    let link = &held.links[2];
+    // Another runtime has its own connections, as the thread that renews leases does.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let extend = || runtime.block_on(held.guard.extend(TTL));
+    let extended = std::thread::scope(|scope| scope.spawn(extend).join());
+    let second = format!("lock:{}", held.names[1]);
+    link.wait_for_where(|it| it.is_script_on(&second) && it.args[2] == b"1")
+        .await;
+    let is_empty = async || held.members[2].keys().await.is_empty();
+    eventually("the repair is undone", PATIENCE, is_empty).await;
+    runtime.shutdown_background();
+    extended.unwrap().unwrap();
+    link.release();
+    held.wait_for_keys_on_last().await;
+
+    held.expire_on_first().await;
+    let error = held.guard.extend(TTL).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::Lost, "{error}");
+    assert_ne!(held.guard.release().await, ReleaseOutcome::Released);
+    eventually("no key remains", PATIENCE, is_empty).await;
+}
+
+/// The last member's grant arrives after the release has begun, so it is never confirmed.
+#[tokio::test]
+async fn late_grant_of_misplaced_keys_does_not_hide_a_loss_from_the_release_through_twemproxy() {
+    let held = Unconfirmed::start_with(1, 0, Fault::HoldRequest).await;
+    held.expire_on_first().await;
+    held.links[1].take_commands();
+    let deliver = async {
+        held.links[1].wait_for_where(Command::is_about_a_lock).await;
+        held.links[2].release();
+    };
+    let (outcome, ()) = tokio::join!(held.guard.release(), deliver);
+    assert_ne!(outcome, ReleaseOutcome::Released);
     let is_empty = async || held.members[2].keys().await.is_empty();
     eventually("no key remains", PATIENCE, is_empty).await;
 }

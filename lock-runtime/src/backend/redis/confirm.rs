@@ -48,6 +48,8 @@ impl SentRequest for Unconfirmed {
 impl RedisBackend {
     /// Fails unless every caller will find the keys that have just been granted. After an error, they
     /// have been released or are left to the cleanup of `in_doubt`.
+    ///
+    /// If `in_doubt` is closed, nothing is checked, and the grant is good only for releasing the keys.
     pub(super) async fn confirm(
         &self,
         target: &LockTarget,
@@ -61,7 +63,8 @@ impl RedisBackend {
         let grant = Arc::new(Unconfirmed(connection.clone()));
         let id = request_id(&grant);
         if in_doubt.sent(grant).is_err() {
-            // The quorum has closed the acquisition, and only needs the grant to release it.
+            // The quorum has closed the record, or a concurrent repair has not found a key. An error
+            // would hide the grant, so that nothing would release it.
             return Ok(());
         }
         let (others, deadline) = (&target.keys[1..], self.client.deadline());
