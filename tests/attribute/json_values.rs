@@ -29,6 +29,7 @@ locked!(filled(event: &Value): key = r#"event:<event["id"]:*^8>"#);
 locked!(pretty(event: &Value): key = r#"event:<event["id"]:#>"#);
 locked!(debug(event: &Value): key = r#"event:<event["id"]:?>"#);
 locked!(pretty_debug(event: &Value): key = r#"event:<event["id"]:#?>"#);
+locked!(optional(event: &Value): key = r#"event:<event.get("id"):?>"#);
 locked!(each(events: &[Value]): key = r#"event:<event["id"]>"#, for event in events);
 locked!(expression(event: &Value): key = event["id"]);
 locked!(any(id: impl Display): key = "event:<id>");
@@ -67,6 +68,7 @@ fn missing_null_or_empty_field_is_rejected() {
         for result in in_each_format(&event) {
             assert_empty(result, r#"event["id"]"#);
         }
+        assert_empty(run(optional(&event)), r#"event.get("id")"#);
         assert_empty(run(nested(&event)), r#"event["data"][0]["id"]"#);
         let error = run(expression(&event)).unwrap_err();
         assert_eq!(error.key_fault(), Some(KeyFault::Empty));

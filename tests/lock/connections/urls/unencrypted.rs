@@ -51,6 +51,10 @@ async fn option_that_turns_verification_off_is_rejected() {
         "rejectUnauthorized=0",
         "insecure=true",
         "skip_verify",
+        "cert_reqs=none",
+        "check_hostname=false",
+        "skip_tls_verify=true",
+        "allow_self_signed=1",
         "timeout=5;ssl_cert_reqs=none",
         "ssl=&ssl_cert_reqs=none",
     ])
