@@ -159,7 +159,7 @@ impl ChildConfig {
                 lock_runtime::set_global_manager(locks.clone()).expect("a child has one manager");
                 if lock == Lock::Product {
                     workers.for_each(|worker| {
-                        drop(tasks.spawn(workload::work(worker, locks.clone())))
+                        drop(tasks.spawn(workload::work(worker, locks.clone())));
                     });
                 }
                 if self.scale.stops_work {

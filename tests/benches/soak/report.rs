@@ -20,22 +20,11 @@ const MAX_DESCRIBED: usize = 3;
 
 /// Prints the result of a run, and returns the number of violations.
 pub(crate) fn print(outcome: &Outcome) -> usize {
-    let title = if outcome.lock == Lock::Product {
-        "#[redis_lock]"
-    } else if outcome.scale.stops_work {
-        "dropped calls that release their locks"
-    } else {
-        outcome.topology.control_bug()
-    };
-    println!("{title}, {}", outcome.topology.name());
+    println!("{}, {}", title(outcome), outcome.topology.name());
     let line = |name: &str, text: &str| println!("  {name:<11} {text}");
     let Outcome {
         lock,
-        scale: Scale {
-            tasks,
-            keys,
-            stops_work,
-        },
+        scale: scale @ Scale { tasks, keys, .. },
         took,
         faults,
         counts,
@@ -68,12 +57,8 @@ pub(crate) fn print(outcome: &Outcome) -> usize {
         "calls",
         &format!("{}: {}", counts.get("calls"), calls(counts)),
     );
-    if *stops_work {
-        let [stopped, served] = [STOPPED, SERVED].map(|name| counts.get(name));
-        line(
-            "stopped",
-            &format!("{stopped} bodies, and {served} waiters were served afterwards"),
-        );
+    if scale.stops_work {
+        line("stopped", &stopped(counts));
     }
     // Requests are counted by proxies, which not every topology has.
     match ["lock granted", "requests"].map(|name| counts.get(name)) {
@@ -212,6 +197,19 @@ pub(crate) fn missing(outcome: &Outcome) -> Vec<String> {
             .filter_map(|mode| mode.missing(*topology)),
     );
     missing
+}
+
+fn title(outcome: &Outcome) -> &'static str {
+    match outcome.lock {
+        Lock::Product => "#[redis_lock]",
+        Lock::Control if outcome.scale.stops_work => "dropped calls that release their locks",
+        Lock::Control => outcome.topology.control_bug(),
+    }
+}
+
+fn stopped(counts: &Counts) -> String {
+    let [stopped, served] = [STOPPED, SERVED].map(|name| counts.get(name));
+    format!("{stopped} bodies, and {served} waiters were served afterwards")
 }
 
 fn contention(mode: &Contention, topology: Topology) -> String {
