@@ -1,4 +1,7 @@
 //! Finds the async block in which a function without `async` ends.
+//!
+//! The options are evaluated inside that block. In edition 2018, `ttl = job.ttl` therefore moves all
+//! of `job` into it. If that does not compile, the function must copy the field to a variable first.
 
 use proc_macro2::{Delimiter, Group, Punct, Span, TokenTree};
 use quote::{quote, quote_spanned};

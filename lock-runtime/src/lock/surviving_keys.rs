@@ -17,14 +17,16 @@ use crate::observe::{self, DropContext, StoppedWork};
 pub(crate) struct SurvivingKeys {
     lease: LeaseRef,
     keys: Vec<Arc<str>>,
+    work: StoppedWork,
 }
 
 impl SurvivingKeys {
     /// Returns `None` if all keys are known to be lost.
-    pub(super) fn of(lease: &LeaseRef) -> Option<Self> {
+    pub(super) fn of(lease: &LeaseRef, work: StoppedWork) -> Option<Self> {
         lease.may_have_valid_keys().then(|| Self {
             lease: lease.clone(),
             keys: lease.target.keys.to_vec(),
+            work,
         })
     }
 
@@ -43,11 +45,6 @@ impl SurvivingKeys {
 
 impl Drop for SurvivingKeys {
     fn drop(&mut self) {
-        observe::body_cancelled(
-            &self.lease,
-            &self.keys,
-            StoppedWork::Call,
-            DropContext::Lost,
-        );
+        observe::body_cancelled(&self.lease, &self.keys, self.work, DropContext::Lost);
     }
 }

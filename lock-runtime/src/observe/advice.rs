@@ -9,7 +9,7 @@ pub(crate) enum StoppedWork {
     Call,
     /// A guard with `OnDrop::Hold`.
     Guard,
-    /// A call that has re-entered the lock, and whose callers have ended since.
+    /// A call that has re-entered the lock.
     Reentered(CallSite),
 }
 
@@ -34,7 +34,8 @@ const RENEW: &str = "Work that can then outlast its ttl also needs `renew` and `
 const JOIN_ALL: &str =
     "Replace `try_join` with `join_all`, because a retried `try_join` can stay `Busy`";
 const LET_OUTER_FINISH: &str = "The locked function or request around it was dropped, so let that one finish, unless it is an endless loop";
-const RELEASE_GUARD: &str = "Call `release().await` on every path, or use `run`, which releases the lock when its block returns or panics";
+const RELEASE_GUARD: &str = "Call `release().await` wherever the writes have ended, but not after a `timeout` or `select!` has \
+     cut one off. Or use `run`, with any such timeout around it";
 
 impl StoppedWork {
     pub(super) fn cause(self, context: DropContext) -> String {
@@ -66,7 +67,7 @@ impl StoppedWork {
             )
         } else {
             (
-                "run this work inside the layer's `protect`",
+                "pass the whole call, including its lock, to the layer's `protect`",
                 "If nothing is written under this lock, add `release_on_cancel()`",
             )
         };
@@ -79,14 +80,14 @@ impl StoppedWork {
             }
             // Inside a request, `protect` would also let a waiting call continue beside its retry.
             (Self::Call, InsideLayer) => format!(". {LAYER_ADVICE}. {JOIN_ALL}"),
-            (Self::Call, Enclosed) => {
-                format!(". {LET_OUTER_FINISH}. For one step of such a loop, {finish}. {release}")
-            }
+            (Self::Call, Enclosed) => format!(
+                ". {LET_OUTER_FINISH}. Lock each step of such a loop in a function with `on_cancel = finish`. {release}"
+            ),
             (Self::Call, Lost) => format!(". {release}"),
             (Self::Guard, Alone) => format!(". {RELEASE_GUARD}. {ADD_LAYER}. {RENEW}"),
             (Self::Guard, InsideLayer) => format!(". {RELEASE_GUARD}. {LAYER_ADVICE}"),
             (Self::Guard, Enclosed) => format!(". {LET_OUTER_FINISH}"),
-            (Self::Guard, Lost) => String::new(),
+            (Self::Guard | Self::Reentered(_), Lost) => String::new(),
             (Self::Reentered(_), _) => format!(
                 ". Await that call to its end, and not under `timeout`, `select!` or `try_join`. {release} there"
             ),

@@ -44,7 +44,7 @@ async fn calls_for_free_keys_leave_no_entry() {
         })
         .await;
         on.each_mode("drop", async |scene| {
-            drop(scene.request().acquire(OnDrop::Release).await.unwrap())
+            drop(scene.request().acquire(OnDrop::Release).await.unwrap());
         })
         .await;
         on.each_mode("hold_at_least", async |scene| {

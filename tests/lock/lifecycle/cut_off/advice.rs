@@ -79,6 +79,17 @@ async fn protect_frees_the_key_of_a_block_that_a_failed_join_drops() {
     assert!(is_free(&locks, "a").await);
 }
 
+#[tokio::test(start_paused = true)]
+async fn run_keeps_the_key_of_a_write_that_is_cut_off_only_with_the_timeout_around_it() {
+    let locks = LockManager::in_memory();
+    let around = timeout(SECOND, locks.lock("around", TTL).run(work_for(TTL)));
+    around.await.unwrap_err();
+    let inside = async { timeout(SECOND, work_for(TTL)).await.unwrap_or(Ok(())) };
+    locks.lock("inside", TTL).run(inside).await.unwrap();
+    assert!(!is_free(&locks, "around").await);
+    assert!(is_free(&locks, "inside").await);
+}
+
 /// Each attempt acquires the key that has just expired, and is dropped because of the other one.
 #[tokio::test(start_paused = true)]
 async fn retried_try_join_stays_busy_where_join_all_succeeds() {

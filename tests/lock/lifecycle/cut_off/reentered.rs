@@ -133,6 +133,28 @@ async fn renewal_continues_until_the_caller_of_a_dropped_call_ends() {
     next().await.unwrap().release().await;
 }
 
+/// Otherwise a duplicate would get a retryable error, and its retry would repeat the work.
+#[test]
+fn success_is_recorded_although_its_retention_is_shorter_than_the_kept_lease() {
+    for setting in settings() {
+        let program = Program::new(setting);
+        let app = &program.app;
+        let once = |locks: &LockManager| locks.lock("attribute", TTL).hold_after_ok(TTL / 4);
+        let caller = once(&app.locks).run(async {
+            drop(start(step(pending().boxed())));
+            Outcome::Ok(())
+        });
+        program.block_on(app.locks.scope(caller)).unwrap();
+        program.exit().check(async |server, next| {
+            let left =
+                Duration::from_millis(server.pttl("lock:attribute").await.try_into().unwrap());
+            assert!(left > TTL / 2, "{left:?}");
+            let duplicate = once(&next).run(async { Outcome::Ok(()) }).await;
+            assert!(duplicate.unwrap_err().is_done());
+        });
+    }
+}
+
 /// A nested call outlives the outermost one, which is still waiting to release the lock.
 #[test]
 fn call_that_has_outlived_its_callers_keeps_the_lock() {

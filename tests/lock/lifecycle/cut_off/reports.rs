@@ -160,6 +160,25 @@ async fn body_that_a_loss_stops_logs_only_the_keys_that_stay() {
     }
 }
 
+/// The nested call moves to a task when its caller is stopped, and is then stopped too.
+#[tokio::test(start_paused = true)]
+async fn loss_that_stops_two_calls_logs_the_key_once() {
+    locked!(a, ttl = "1m", on_cancel = finish);
+    for releases in [false, true] {
+        let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+        let mut lock = locks.lock_all(["a", "b"], TTL).on_lost(OnLost::Cancel);
+        if releases {
+            lock = lock.release_on_cancel();
+        }
+        lose(&locks, &["b"], lock.run(a(hang()))).await;
+        sleep(SECOND).await;
+        let expected = [("gone", "a", None), ("body_cancelled", "a", ttl_minus(1))];
+        assert_reported(&recorder, &expected);
+        let advises_release = warnings(&recorder)[1].message.contains("release");
+        assert_eq!(advises_release, !releases);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn locks_inside_a_body_that_a_loss_stops_get_no_advice_on_clients() {
     locked!(job, ttl = TTL, on_lost = cancel);
