@@ -102,7 +102,9 @@ tables! {
     holder: shipped::HOLDER,
     inspect: shipped::INSPECT,
     queue: shipped::QUEUE,
+    queue_overdue: shipped::QUEUE,
     release: shipped::RELEASE,
+    withdraw: shipped::WITHDRAW,
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl Contention {
     }
 
     /// Returns the name of a required event (a wait or a claimed reservation) that never occurred
-    /// in this mode, or `None` if nothing is missing. Multi-key calls do not queue.
+    /// in this mode, or `None` if nothing is missing. Multi-key calls rarely queue.
     pub(crate) fn missing(&self, topology: Topology) -> Option<String> {
         if self.waited == 0 {
             Some(format!("waiter ({})", self.kind.name()))

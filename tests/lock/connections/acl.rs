@@ -30,7 +30,7 @@ fn acl_under(heading: &str) -> Vec<&'static str> {
 
 /// Creates the ACL user with the permissions that all topologies need, plus the permissions that
 /// `redis-acl.md` lists under the headings in `more`.
-async fn create_user(servers: &[RedisServer], more: &[&str]) {
+pub(crate) async fn create_user(servers: &[RedisServer], more: &[&str]) {
     let common = [
         "Exclusive locks",
         "Read locks, semaphores and fencing",
@@ -49,7 +49,7 @@ async fn create_user(servers: &[RedisServer], more: &[&str]) {
     }
 }
 
-async fn assert_nothing_denied(servers: &[RedisServer]) {
+pub(crate) async fn assert_nothing_denied(servers: &[RedisServer]) {
     for server in servers {
         let log: Vec<HashMap<String, redis::Value>> = server.call(&["ACL", "LOG"]).await;
         let denied = log
@@ -59,7 +59,7 @@ async fn assert_nothing_denied(servers: &[RedisServer]) {
     }
 }
 
-fn as_user(url: &str) -> String {
+pub(crate) fn as_user(url: &str) -> String {
     url.replacen("://", "://locks:password@", 1)
 }
 

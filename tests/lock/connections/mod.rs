@@ -1,6 +1,6 @@
 //! Connections: URLs, TLS, credentials, pools, and the commands and replies on the wire.
 
-mod acl;
+pub(crate) mod acl;
 pub(crate) mod credential_refresh;
 mod cut_characters;
 pub(crate) mod line_breaks;

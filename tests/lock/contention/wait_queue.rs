@@ -5,6 +5,7 @@ mod expiry;
 mod faults;
 mod free_window;
 mod modes;
+mod overdue;
 mod releasing;
 mod script;
 

@@ -51,8 +51,7 @@ pub(crate) fn parse_attempt(
                     expires_in,
                     holder,
                     changed,
-                    is_queued: false,
-                    is_split: false,
+                    ..Watch::default()
                 },
             })
         }

@@ -76,7 +76,7 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
             ]);
             let row = format!("{}, {body:?} bodies, {processes} processes", kind.name());
             if matches!(kind, Kind::SameKeys | Kind::OverlappingKeys) {
-                // Multi-key calls do not queue, so neither their cost nor their order is promised.
+                // Multi-key calls rarely queue, so neither their cost nor their order is promised.
                 report.failures(&row, FLAVOUR, measured.errors);
             } else {
                 judge(&row, &measured, report);
