@@ -8,6 +8,7 @@
 mod failover;
 mod fencing;
 mod handoff;
+mod overdue;
 mod queue;
 mod quorum;
 mod single;
