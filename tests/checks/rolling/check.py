@@ -165,11 +165,22 @@ class RollingDeployment(unittest.TestCase):
         return worker
 
     def queue_up(self, worker: Worker, mode: str, keys: str = "a") -> Call:
-        """Starts a call that must wait for the key `a`. Returns once it is queued, which a multi-key call never is."""
-        length = int(self.server.command("LLEN", "queue:{lock:a}"))
+        """Starts a call that must wait for the key `a`. Returns once it is queued, unless it has several keys."""
+        length = self.entries("a", keys=1)
         call = worker.call(mode, keys, wait=PATIENCE)
         if mode != "several":
-            wait_until(f"the {call.name} is queued", lambda: int(self.server.command("LLEN", "queue:{lock:a}")) > length)
+            wait_until(f"the {call.name} is queued", lambda: self.entries("a", keys=1) > length)
+        return call
+
+    def entries(self, key: str, keys: int) -> int:
+        """Returns how many calls with this number of keys are in the queue of `key`."""
+        queued = self.server.command("LRANGE", f"queue:{{lock:{key}}}", "0", "-1")
+        return sum(entry.endswith(f" {keys}") for entry in queued.splitlines())
+
+    def overdue_call(self, worker: Worker) -> Call:
+        """Starts a call for `a` and `b`, and returns once it is queued for `a`."""
+        call = worker.call("several", "a,b", wait=PATIENCE)
+        wait_until(f"the {call.name} is queued", lambda: self.entries("a", keys=2) == 1)
         return call
 
     def start_each(self, *workers: Worker) -> list[Worker]:
@@ -289,6 +300,25 @@ class RollingDeployment(unittest.TestCase):
                     waiter.keeps_waiting(0.2)
                     call.finish()
                 waiter.starts().finish()
+
+    def test_an_overdue_call_keeps_its_turn_among_callers_of_the_other_version(self) -> None:
+        (reader_process,) = self.start_each(self.old)
+        reading = self.old.call("shared", "a").starts()
+        overdue = self.overdue_call(self.new)
+        reader_process.call("shared", "a").is_busy()
+        reader_process.call("plain", "b").starts().finish()
+        reader = self.queue_up(reader_process, "shared")
+        reading.finish()
+        self.assertEqual(serve([overdue, reader]), [0, 1])
+
+    def test_a_killed_overdue_call_does_not_block_the_other_version(self) -> None:
+        (reader_process,) = self.start_each(self.old)
+        reading = self.old.call("shared", "a").starts()
+        self.overdue_call(self.new)
+        reader = self.queue_up(reader_process, "shared")
+        self.new.process.kill()
+        reader.starts().finish()
+        reading.finish()
 
     def test_retained_keys_are_honoured(self):
         for (holder, other), mode in itertools.product(self.directions, ["hold_at_least", "hold_after_ok"]):
