@@ -41,7 +41,7 @@ struct Line {
 impl Line {
     fn style(&self) -> ShapeStyle {
         let colour = match self.lock {
-            Kind::Library => LIBRARY,
+            Kind::Library | Kind::Nested => LIBRARY,
             Kind::HandWritten => HAND_WRITTEN,
         };
         colour.stroke_width(2)

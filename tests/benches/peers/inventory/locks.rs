@@ -1,11 +1,12 @@
-//! The two locks that the inventory workloads compare.
+//! The locks that the inventory workloads compare.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
-use lock_runtime::{LockManager, OnDrop, redis};
+use lock_runtime::{LockGuard, LockManager, LockRequest, OnDrop, redis};
 use tests::managers::{patient, patient_connection};
 use tests::quorum::url_of;
 use tests::random::Random;
@@ -27,6 +28,8 @@ const RELEASE_ALL: &str = "for _, key in ipairs(KEYS) do \
 pub(super) enum Kind {
     HandWritten,
     Library,
+    /// The library, with one single-key call for each key, in sorted order.
+    Nested,
 }
 
 /// The lock of one process.
@@ -34,6 +37,8 @@ pub(super) enum Kind {
 pub(super) struct Lock {
     client: Client,
     pub(super) wait: Duration,
+    /// Sets the mode of a request. The hand-written lock is always exclusive.
+    pub(super) mode: fn(LockRequest) -> LockRequest,
 }
 
 #[derive(Clone)]
@@ -42,6 +47,7 @@ enum Client {
     /// several servers, it asks all of them concurrently and needs a majority.
     HandWritten(Vec<MultiplexedConnection>),
     Library(LockManager),
+    Nested(LockManager),
 }
 
 impl Kind {
@@ -51,6 +57,7 @@ impl Kind {
         match self {
             Self::HandWritten => "hand-written",
             Self::Library => "lock-runtime",
+            Self::Nested => "nested",
         }
     }
 
@@ -64,17 +71,26 @@ impl Kind {
                 });
                 Client::HandWritten(join_all(connections).await)
             }
-            Self::Library => {
+            Self::Library | Self::Nested => {
                 let scheme = if ports.len() > 1 {
                     "redis+quorum"
                 } else {
                     "redis"
                 };
                 let locks = patient().connect(&url_of(scheme, ports.to_vec())).await;
-                Client::Library(locks.expect("lock-runtime connects"))
+                let locks = locks.expect("lock-runtime connects");
+                if self == Self::Nested {
+                    Client::Nested(locks)
+                } else {
+                    Client::Library(locks)
+                }
             }
         };
-        Lock { client, wait }
+        Lock {
+            client,
+            wait,
+            mode: |request| request,
+        }
     }
 }
 
@@ -88,15 +104,29 @@ impl Lock {
             sleep(body).await;
             [started, Instant::now()]
         };
+        let acquire = async |request: LockRequest, wait: Duration| {
+            let guard = (self.mode)(request)
+                .wait(wait)
+                .acquire(OnDrop::Release)
+                .await;
+            let guard = guard.inspect_err(|error| assert!(error.is_busy(), "{error}"));
+            guard.ok()
+        };
         match &self.client {
             Client::Library(locks) => {
-                let request = locks.lock_all(names, TTL);
-                let guard = request.wait(self.wait).acquire(OnDrop::Release).await;
-                let guard = guard
-                    .inspect_err(|error| assert!(error.is_busy(), "{error}"))
-                    .ok()?;
+                let guard = acquire(locks.lock_all(names, TTL), self.wait).await?;
                 let times = run().await;
                 guard.release().await;
+                Some(times)
+            }
+            Client::Nested(locks) => {
+                let give_up = Instant::now() + self.wait;
+                let mut guards = Vec::new();
+                for name in names.collect::<BTreeSet<_>>() {
+                    guards.push(acquire(locks.lock(name, TTL), give_up - Instant::now()).await?);
+                }
+                let times = run().await;
+                join_all(guards.into_iter().map(LockGuard::release)).await;
                 Some(times)
             }
             Client::HandWritten(servers) => {

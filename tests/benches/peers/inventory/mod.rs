@@ -19,7 +19,9 @@ mod crowding;
 mod deployment;
 mod link;
 mod locks;
+mod long_holders;
 mod sale;
+mod starving;
 mod sweep;
 mod workloads;
 
@@ -131,6 +133,8 @@ pub(crate) fn cases() -> impl Iterator<Item = &'static str> {
         .iter()
         .chain(others.map(|case| &case.workload))
         .map(|workload| workload.case)
+        .chain(starving::cases())
+        .chain([long_holders::CASE])
 }
 
 pub(crate) fn run(bench: &Bench, report: &mut Report) {
@@ -152,6 +156,10 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     }
     if let Some(cases) = selected(&crowding::CASES) {
         crowding::compare(bench, &cases);
+    }
+    starving::compare(bench, report);
+    if bench.includes(long_holders::CASE) {
+        long_holders::compare(bench, report);
     }
 }
 

@@ -47,14 +47,15 @@ fn grid() -> impl Iterator<Item = Case> {
     cases.into_iter()
 }
 
-fn others() -> [Case; 3] {
+fn others() -> [Case; 5] {
     let mut distant = at_load("sale-distant-quorum".into(), 70, 5, single);
     distant.workload.arrivals = PerSecond(orders_per_second(70, 5 + 20));
     distant.deployment = Deployment::equal(3, 20);
     let mut skewed = at_load("sale-skewed".into(), 110, 20, cart);
     skewed.workload.arrivals = Skewed(orders_per_second(110, 20 + 1));
     let own_order = at_load("sale-own-order".into(), 100, 20, with_own_key);
-    [distant, skewed, own_order]
+    let [busy, busier] = [85, 95].map(|load| at_load(format!("sale-shop-{load}"), load, 20, order));
+    [distant, skewed, own_order, busy, busier]
 }
 
 /// Returns the rate at which orders need the product for this percentage of the time. Nine in ten
