@@ -58,14 +58,25 @@ pub(super) static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
             ("polling", near.with_first_polling()),
         ] {
             let name = format!("quiet-{first}-{orders}");
-            add(name, 4, BesideLoops(3), 5, keys, deployment);
+            add(name, 4, BesideLoops(3, 4), 5, keys, deployment);
         }
     }
+    let (name, deployment) = (
+        "quiet-longer-bodies".to_owned(),
+        near.with_first_waiting(300),
+    );
+    add(name, 4, BesideLoops(3, 4), 20, SINGLE, deployment);
+    for loops in [4, 16] {
+        let name = format!("slow-polling-{}-loops", 3 * loops);
+        let deployment = near.with_first_polling().with_first_waiting(5_000);
+        let deployment = deployment.with_pauses((50, 150), (30, 50));
+        add(name, 4, BesideLoops(3, loops), 20, SINGLE, deployment);
+    }
     let (name, deployment) = ("quiet-far-quorum".to_owned(), quorum.with_first_at(8));
-    add(name, 2, BesideLoops(3), 5, SINGLE, deployment);
+    add(name, 2, BesideLoops(3, 4), 5, SINGLE, deployment);
     for body_ms in [5, 20] {
         let name = format!("quiet-two-busy-keys-{body_ms}ms");
-        add(name, 4, BesideLoops(3), body_ms, BOTH_OR_EITHER, near);
+        add(name, 4, BesideLoops(3, 4), body_ms, BOTH_OR_EITHER, near);
     }
     for body_ms in [1, 5, 20] {
         let name = format!("without-wait-{body_ms}ms");
@@ -111,6 +122,8 @@ pub(super) fn compare(bench: &Bench, cases: &[Case]) {
         "`far`: two processes with four loops each, and the first has the round trip in the name instead of 1 ms. `quiet`: the \
          first process makes three calls per second beside three with four loops each, with 5 ms bodies. It waits for only \
          150 ms, has a round trip of 8 ms, or uses the hand-written lock. On the quorum, only one other process is busy. \
+         `longer-bodies`: they take 20 ms, and it waits for 300 ms. `slow-polling`: with 20 ms bodies, it polls every 100 ms \
+         for 5 s, and the hand-written lock of the others every 30 to 50 ms. \
          `two-busy-keys`: it needs two keys, and each call of the others needs one of them. \
          `without-wait`: three processes use half of the key's time, and the first waits for only 150 ms. Four others make \
          1,000 calls per second that do not wait. `hundred`: 100 processes with two loops each on one key.\n"

@@ -9,7 +9,7 @@ use tests::quorum::QuorumSet;
 use tests::server::RedisServer;
 
 use super::link::Link;
-use super::locks::{Kind, WAIT};
+use super::locks::{Interface, Kind, PAUSE_MS, WAIT};
 use super::workloads::{Call, Workload};
 use super::{FLAVOUR, commands_executed};
 use crate::Bench;
@@ -20,12 +20,15 @@ pub(super) struct Process {
     pub(super) wait: Duration,
     /// The process uses the hand-written lock even if the others use the library.
     pub(super) polls: bool,
+    /// The range of the hand-written lock's pause.
+    pub(super) pause_ms: (u64, u64),
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Deployment {
     /// Several servers form a quorum.
     pub(super) servers: usize,
+    pub(super) interface: Interface,
     pub(super) first: Process,
     pub(super) others: Process,
 }
@@ -39,9 +42,11 @@ impl Deployment {
             round_trip_ms,
             wait: WAIT,
             polls: false,
+            pause_ms: PAUSE_MS,
         };
         Self {
             servers,
+            interface: Interface::Guard,
             first: process,
             others: process,
         }
@@ -54,6 +59,12 @@ impl Deployment {
 
     pub(super) fn with_first_waiting(mut self, wait_ms: u64) -> Self {
         self.first.wait = Duration::from_millis(wait_ms);
+        self
+    }
+
+    /// Sets the range of the hand-written lock's pause, in the first process and in the others.
+    pub(super) fn with_pauses(mut self, first_ms: (u64, u64), others_ms: (u64, u64)) -> Self {
+        (self.first.pause_ms, self.others.pause_ms) = (first_ms, others_ms);
         self
     }
 
@@ -76,6 +87,8 @@ pub(super) struct Run {
     pub(super) calls: Vec<Call>,
     /// The commands that Redis executed, including those inside scripts.
     pub(super) commands: u64,
+    /// The requests that the processes sent to the first server.
+    pub(super) requests: u64,
 }
 
 impl Run {
@@ -116,6 +129,7 @@ impl Case {
     async fn run(self, kind: Kind, window: Duration, seed: u64) -> Run {
         let Deployment {
             servers,
+            interface,
             first,
             others,
         } = self.deployment;
@@ -135,12 +149,20 @@ impl Case {
             } else {
                 kind
             };
-            locks.push(kind.connect(&ports, process.wait).await);
+            let mut lock = kind.connect(&ports, process.wait).await;
+            (lock.interface, lock.pause_ms) = (interface, process.pause_ms);
+            locks.push(lock);
         }
         let server = &servers.servers()[0];
         let before = commands_executed(server).await;
+        let sent = || -> u64 { links.iter().map(|links| links[0].requests()).sum() };
+        let sent_before = sent();
         let calls = self.workload.run(&locks, window, seed).await;
         let commands = commands_executed(server).await - before;
-        Run { calls, commands }
+        Run {
+            calls,
+            commands,
+            requests: sent() - sent_before,
+        }
     }
 }

@@ -3,8 +3,9 @@
 //! The proxy of the tests uses tokio's timer, which adds about 1 ms in each direction. Beside 5 ms
 //! bodies that would decide whether a key is saturated, so this link sleeps on threads.
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 pub(super) struct Link {
     pub(super) port: u16,
     is_open: Option<Arc<()>>,
+    requests: Arc<AtomicU64>,
 }
 
 impl Link {
@@ -21,14 +23,27 @@ impl Link {
         let port = listener.local_addr()?.port();
         let is_open = Arc::new(());
         let link = Arc::downgrade(&is_open);
+        let requests = Arc::default();
+        let count = Arc::clone(&requests);
         thread::spawn(move || {
             for client in listener.incoming().take_while(|_| link.strong_count() > 0) {
-                let connected = client.and_then(|client| connect(client, server_port, round_trip));
+                let connected = client.and_then(|client| {
+                    connect(client, server_port, round_trip, Arc::clone(&count))
+                });
                 connected.expect("the link connects to Redis");
             }
         });
         let is_open = Some(is_open);
-        Ok(Self { port, is_open })
+        Ok(Self {
+            port,
+            is_open,
+            requests,
+        })
+    }
+
+    /// Returns the number of commands that clients have sent.
+    pub(super) fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
     }
 }
 
@@ -40,16 +55,41 @@ impl Drop for Link {
     }
 }
 
+/// Forwards everything that is read, so that parsing a request does not delay it.
+struct Forward {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl Read for Forward {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.client.read(buffer)?;
+        self.server.write_all(&buffer[..length])?;
+        Ok(length)
+    }
+}
+
 /// Only replies are delayed. Compared with a symmetric link, that shifts everything that a client
 /// does by half a round trip, and Redis receives the same commands at the same intervals.
-fn connect(mut client: TcpStream, port: u16, delay: Duration) -> io::Result<()> {
+fn connect(
+    mut client: TcpStream,
+    port: u16,
+    delay: Duration,
+    requests: Arc<AtomicU64>,
+) -> io::Result<()> {
     let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let (mut from_client, mut to_server) = (client.try_clone()?, server.try_clone()?);
+    let mut forward = Forward {
+        client: client.try_clone()?,
+        server: server.try_clone()?,
+    };
     thread::spawn(move || {
-        io::copy(&mut from_client, &mut to_server).ok();
-        to_server.shutdown(Shutdown::Both)
+        let mut parser = redis::Parser::new();
+        while parser.parse_value(&mut forward).is_ok() {
+            requests.fetch_add(1, Ordering::Relaxed);
+        }
+        forward.server.shutdown(Shutdown::Both)
     });
     let (delayed, replies) = mpsc::channel();
     thread::spawn(move || {

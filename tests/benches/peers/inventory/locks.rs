@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
-use lock_runtime::{LockGuard, LockManager, LockRequest, OnDrop, redis};
+use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop, redis, redis_lock};
 use tests::managers::{patient, patient_connection};
 use tests::quorum::url_of;
 use tests::random::Random;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 pub(super) const WAIT: Duration = Duration::from_secs(2);
 const TTL: Duration = Duration::from_secs(30);
-/// The range of the hand-written lock's random pause between attempts, in milliseconds.
+/// The usual range of the hand-written lock's random pause between attempts, in milliseconds.
 pub(super) const PAUSE_MS: (u64, u64) = (10, 50);
 /// Keys from this number upwards are orders. The others are products.
 pub(super) const FIRST_ORDER: u64 = 1 << 32;
@@ -32,6 +32,18 @@ pub(super) enum Kind {
     Nested,
 }
 
+/// How a call uses the library.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Interface {
+    Attribute,
+    /// The attribute with `fenced`, which locks one key.
+    Fenced,
+    Run,
+    /// A guard whose release is awaited.
+    Guard,
+    DroppedGuard,
+}
+
 /// The lock of one process.
 #[derive(Clone)]
 pub(super) struct Lock {
@@ -39,6 +51,9 @@ pub(super) struct Lock {
     pub(super) wait: Duration,
     /// Sets the mode of a request. The hand-written lock is always exclusive.
     pub(super) mode: fn(LockRequest) -> LockRequest,
+    pub(super) interface: Interface,
+    /// The range of the hand-written lock's pause.
+    pub(super) pause_ms: (u64, u64),
 }
 
 #[derive(Clone)]
@@ -90,6 +105,8 @@ impl Kind {
             client,
             wait,
             mode: |request| request,
+            interface: Interface::Guard,
+            pause_ms: PAUSE_MS,
         }
     }
 }
@@ -99,45 +116,83 @@ impl Lock {
     /// `None` if the wait has elapsed.
     pub(super) async fn hold(&self, keys: &[u64], body: Duration) -> Option<[Instant; 2]> {
         let names = keys.iter().copied().map(name);
-        let run = async || {
-            let started = Instant::now();
-            sleep(body).await;
-            [started, Instant::now()]
-        };
-        let acquire = async |request: LockRequest, wait: Duration| {
-            let guard = (self.mode)(request)
-                .wait(wait)
-                .acquire(OnDrop::Release)
-                .await;
-            let guard = guard.inspect_err(|error| assert!(error.is_busy(), "{error}"));
-            guard.ok()
-        };
         match &self.client {
-            Client::Library(locks) => {
-                let guard = acquire(locks.lock_all(names, TTL), self.wait).await?;
-                let times = run().await;
-                guard.release().await;
-                Some(times)
-            }
+            Client::Library(locks) => unless_busy(self.call(locks, names.collect(), body).await),
             Client::Nested(locks) => {
                 let give_up = Instant::now() + self.wait;
                 let mut guards = Vec::new();
                 for name in names.collect::<BTreeSet<_>>() {
-                    guards.push(acquire(locks.lock(name, TTL), give_up - Instant::now()).await?);
+                    let request = (self.mode)(locks.lock(name, TTL)).wait(give_up - Instant::now());
+                    guards.push(unless_busy(request.acquire(OnDrop::Release).await)?);
                 }
-                let times = run().await;
+                let times = work(body).await;
                 join_all(guards.into_iter().map(LockGuard::release)).await;
                 Some(times)
             }
             Client::HandWritten(servers) => {
                 let keys: Vec<_> = names.map(|name| format!("lock:{name}")).collect();
-                let release = acquire_hand_written(servers, &keys, self.wait).await?;
-                let times = run().await;
+                let release =
+                    acquire_hand_written(servers, &keys, self.wait, self.pause_ms).await?;
+                let times = work(body).await;
                 send_to_all(servers, &release).await;
                 Some(times)
             }
         }
     }
+
+    async fn call(
+        &self,
+        locks: &LockManager,
+        names: Vec<String>,
+        body: Duration,
+    ) -> Result<[Instant; 2], LockError> {
+        let request = || (self.mode)(locks.lock_all(names.clone(), TTL)).wait(self.wait);
+        match self.interface {
+            Interface::Attribute => locked(locks, &names, self.wait, body).await,
+            Interface::Fenced => fenced(locks, &names[0], self.wait, body).await,
+            Interface::Run => request().run(async { Ok(work(body).await) }).await,
+            Interface::Guard | Interface::DroppedGuard => {
+                let guard = request().acquire(OnDrop::Release).await?;
+                let times = work(body).await;
+                if self.interface == Interface::Guard {
+                    guard.release().await;
+                }
+                Ok(times)
+            }
+        }
+    }
+}
+
+#[redis_lock(key = "<name>", for name in names, verbatim, ttl = TTL, wait = wait, manager = locks)]
+async fn locked(
+    locks: &LockManager,
+    names: &[String],
+    wait: Duration,
+    body: Duration,
+) -> Result<[Instant; 2], LockError> {
+    Ok(work(body).await)
+}
+
+#[redis_lock(key = "<name>", verbatim, ttl = TTL, wait = wait, fenced, lease = lease, manager = locks)]
+async fn fenced(
+    locks: &LockManager,
+    name: &str,
+    wait: Duration,
+    body: Duration,
+) -> Result<[Instant; 2], LockError> {
+    assert!(lease.fence().is_some());
+    Ok(work(body).await)
+}
+
+async fn work(body: Duration) -> [Instant; 2] {
+    let started = Instant::now();
+    sleep(body).await;
+    [started, Instant::now()]
+}
+
+fn unless_busy<T>(result: Result<T, LockError>) -> Option<T> {
+    let result = result.inspect_err(|error| assert!(error.is_busy(), "{error}"));
+    result.ok()
 }
 
 fn name(key: u64) -> String {
@@ -159,6 +214,7 @@ async fn acquire_hand_written(
     servers: &[MultiplexedConnection],
     keys: &[String],
     wait: Duration,
+    (shortest_ms, longest_ms): (u64, u64),
 ) -> Option<redis::Cmd> {
     static TOKENS: AtomicU64 = AtomicU64::new(0);
     let token = TOKENS.fetch_add(1, Ordering::Relaxed);
@@ -182,6 +238,6 @@ async fn acquire_hand_written(
         if Instant::now() >= give_up {
             return None;
         }
-        sleep_until(give_up.min(Instant::now() + random.millis(PAUSE_MS.0, PAUSE_MS.1))).await;
+        sleep_until(give_up.min(Instant::now() + random.millis(shortest_ms, longest_ms))).await;
     }
 }

@@ -17,6 +17,7 @@ use crate::runtimes::Flavour;
 mod chart;
 mod crowding;
 mod deployment;
+mod hot_key;
 mod link;
 mod locks;
 mod long_holders;
@@ -127,7 +128,12 @@ async fn measure(bench: Bench, workload: Workload) -> [Totals; 2] {
 
 /// Returns the names that select a single workload.
 pub(crate) fn cases() -> impl Iterator<Item = &'static str> {
-    let others = [&sweep::CASES, &sale::CASES, &crowding::CASES];
+    let others = [
+        &sweep::CASES,
+        &sale::CASES,
+        &hot_key::CASES,
+        &crowding::CASES,
+    ];
     let others = others.into_iter().flat_map(|cases| cases.iter());
     WORKLOADS
         .iter()
@@ -153,6 +159,9 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     }
     if let Some(cases) = selected(&sale::CASES) {
         sale::compare(bench, &cases);
+    }
+    if let Some(cases) = selected(&hot_key::CASES) {
+        hot_key::compare(bench, &cases);
     }
     if let Some(cases) = selected(&crowding::CASES) {
         crowding::compare(bench, &cases);

@@ -93,7 +93,7 @@ fn is_in_minority(sale: Case, call: &Call) -> bool {
     }
 }
 
-fn single(random: &mut Random, _: usize) -> Vec<u64> {
+pub(super) fn single(random: &mut Random, _: usize) -> Vec<u64> {
     products(random, 1)
 }
 
@@ -145,11 +145,36 @@ pub(super) struct Totals {
     acquisitions: usize,
     /// The commands that Redis executed, including those inside scripts.
     commands: u64,
+    requests: u64,
     /// For how many ms the product was idle while its next holder waited, by [`succession`].
     idle: BTreeMap<&'static str, Sample>,
 }
 
 impl Totals {
+    pub(super) fn of(sale: Case, runs: &[Run]) -> Self {
+        let mut totals = Self::default();
+        for run in runs {
+            totals.add(sale, run);
+        }
+        totals
+    }
+
+    /// Returns the mean wait in ms. A refused order counts as its whole wait.
+    pub(super) fn mean_wait(&self) -> f64 {
+        mean(&self.waits)
+    }
+
+    /// Formats the mean wait of each seed, relative to that of the other lock.
+    pub(super) fn ratio_by_seed(&self, other: &Self) -> String {
+        self.mean_wait_by_seed
+            .over(&other.mean_wait_by_seed)
+            .spread(2)
+    }
+
+    pub(super) fn requests_per_order(&self) -> f64 {
+        self.requests as f64 / self.waits.len() as f64
+    }
+
     /// Returns the p99 wait in ms. A refused order counts as its whole wait.
     pub(super) fn p99_wait(&self) -> f64 {
         self.waits.quantile(0.99)
@@ -162,6 +187,7 @@ impl Totals {
     fn add(&mut self, sale: Case, run: &Run) {
         let calls = &run.calls;
         self.commands += run.commands;
+        self.requests += run.requests;
         self.worst_process_refused += run.worst_process_refused();
         let mut waits = Sample::default();
         for call in calls {
@@ -198,7 +224,7 @@ impl Totals {
 
     fn cells(&self, hand_written: &Self) -> [String; 10] {
         let refused = [self, hand_written].map(|totals| totals.refused.iter().sum::<usize>());
-        let wait = mean(&self.waits);
+        let wait = self.mean_wait();
         [
             self.waits.len().to_string(),
             format!("{} + {}", self.refused[0], self.refused[1]),
@@ -208,10 +234,8 @@ impl Totals {
             },
             format!("{:?}", self.refused_by_seed),
             self.worst_process_refused.to_string(),
-            format!("{wait:.0} ({:.2})", wait / mean(&hand_written.waits)),
-            self.mean_wait_by_seed
-                .over(&hand_written.mean_wait_by_seed)
-                .spread(2),
+            format!("{wait:.0} ({:.2})", wait / hand_written.mean_wait()),
+            self.ratio_by_seed(hand_written),
             format!("{:.0}", self.p99_wait()),
             format!("{:.1}", self.commands as f64 / self.acquisitions as f64),
             match self.minority_waits.len() {
@@ -225,7 +249,7 @@ impl Totals {
         ]
     }
 
-    fn idle_cells(&self) -> [String; 5] {
+    pub(super) fn idle_cells(&self) -> [String; 5] {
         SUCCESSIONS.map(|name| {
             self.idle.get(name).map_or("–".to_owned(), |idle| {
                 let p99 = idle.quantile(0.99);
@@ -289,13 +313,9 @@ pub(super) fn compare(bench: &Bench, sales: &[Case]) -> Vec<[Totals; 2]> {
     let mut idle = Table::new(["case", "lock"].into_iter().chain(SUCCESSIONS));
     let mut results = Vec::new();
     for &sale in sales {
-        let [hand_written, library] = sale.run_with_both_locks(bench, WINDOW).map(|runs| {
-            let mut totals = Totals::default();
-            for run in &runs {
-                totals.add(sale, run);
-            }
-            totals
-        });
+        let [hand_written, library] = sale
+            .run_with_both_locks(bench, WINDOW)
+            .map(|runs| Totals::of(sale, &runs));
         for (kind, totals) in [
             (Kind::HandWritten, &hand_written),
             (Kind::Library, &library),

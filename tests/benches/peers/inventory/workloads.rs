@@ -32,8 +32,8 @@ pub(super) enum Arrivals {
     PerSecond(u32),
     /// Like `PerSecond`, but the first process gets 90% of the calls.
     Skewed(u32),
-    /// Like `PerSecond` in the first process. Each of the others has four loops.
-    BesideLoops(u32),
+    /// Like `PerSecond` in the first process. Each of the others has this many loops.
+    BesideLoops(u32, usize),
     /// Like `PerSecond` in the first three processes. The others make many calls that do not wait.
     BesideCrowd(u32),
 }
@@ -175,7 +175,7 @@ impl Workload {
             Arrivals::Loops(each) => (0..locks.len(), each, 0),
             Arrivals::PerSecond(rate) | Arrivals::Skewed(rate) => (0..0, 0, rate),
             Arrivals::BesideCrowd(rate) => (0..0, 0, rate + CROWD_RATE),
-            Arrivals::BesideLoops(rate) => (1..locks.len(), 4, rate),
+            Arrivals::BesideLoops(rate, each) => (1..locks.len(), each, rate),
         };
         for process in (0..loops).flat_map(|_| looping.clone()) {
             spawn(process, began, began + window);
@@ -185,7 +185,7 @@ impl Workload {
             let start = began + window.mul_f64(random.below(1_000_000) as f64 / 1e6);
             let process = match self.arrivals {
                 Arrivals::Skewed(_) if random.one_in(10) => 1 + random.index(locks.len() - 1),
-                Arrivals::Skewed(_) | Arrivals::BesideLoops(_) => 0,
+                Arrivals::Skewed(_) | Arrivals::BesideLoops(..) => 0,
                 Arrivals::BesideCrowd(own) if random.below(rate.into()) < own.into() => {
                     random.index(WAITING)
                 }
