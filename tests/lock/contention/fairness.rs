@@ -315,10 +315,10 @@ fn waits(holds: &[u8], letter: u8) -> Vec<usize> {
 
 /// Merges the consecutive acquisitions of a process into one turn, and asserts that turns end.
 ///
-/// Processes with several tasks get equal turns of 20 ms. How many bodies of `hold` ms fit into one
-/// depends on the CPU time that the process gets.
+/// Processes with several tasks get equal turns, of 20 ms or three bodies. How many bodies of `hold`
+/// ms fit into one depends on the CPU time that the process gets.
 fn turns(mut holds: Vec<u8>, hold: u64) -> Vec<u8> {
-    let bodies_per_turn = usize::try_from(20 / hold + 1).unwrap();
+    let bodies_per_turn = usize::try_from(20 / hold + 1).unwrap().max(3);
     let least = holds.len() / bodies_per_turn / 2;
     holds.dedup();
     assert!(holds.len() >= least, "only {} turns", holds.len());

@@ -8,6 +8,7 @@ mod modes;
 mod overdue;
 mod releasing;
 mod script;
+mod turns;
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -30,8 +31,8 @@ const QUEUE: &str = "queue:{lock:order:1}";
 /// The response timeout for managers that must detect an unresponsive connection. A manager retries
 /// on another connection after a third of this timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a process may pass a lock among its own callers.
-const TURN: Duration = Duration::from_millis(20);
+/// The longest time for which a process may pass a lock among its own callers.
+const LONGEST_TURN: Duration = Duration::from_millis(120);
 /// The interval at which a busy lock is left free for clients that do not queue.
 const FREE_WINDOW_INTERVAL_MS: u128 = 173;
 
@@ -193,7 +194,7 @@ async fn processes_are_served_in_round_robin_order() {
         let (process, guard) = taken.unwrap();
         three.assert_holder(&guard).await;
         order.push(process);
-        tokio::time::sleep(TURN).await;
+        tokio::time::sleep(LONGEST_TURN).await;
         release(guard).await;
     }
     assert_eq!(order, [1, 2, 0, 2, 0, 2, 0, 2, 2, 2, 2, 2]);

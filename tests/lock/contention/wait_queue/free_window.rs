@@ -9,7 +9,7 @@ use tests::stopwatch::Stopwatch;
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
-const FREE_WINDOW: Duration = Duration::from_millis(10);
+const FREE_WINDOW: Duration = Duration::from_millis(4);
 /// A holder that came through the queue and holds the lock for this long begins a timed window.
 const LONG_BODY: Duration = Duration::from_millis(180);
 

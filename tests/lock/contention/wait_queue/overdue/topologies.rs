@@ -47,7 +47,9 @@ async fn overdue_calls_work_with_sentinel_and_with_replicas() {
 async fn grant_to_an_overdue_call_needs_the_replicas() {
     let server = RedisServer::start().await;
     let holder = patient().connect(&server.url()).await.unwrap();
-    let builder = patient().replicas(1).replicas_within(TURN);
+    let builder = patient()
+        .replicas(1)
+        .replicas_within(Duration::from_millis(20));
     let locks = builder.connect(&server.url()).await.unwrap();
     let reading = hold(reader(&holder, A)).await;
     let overdue = join(&server, cart(&locks), 2).await;

@@ -1,0 +1,53 @@
+//! A process passes a lock among its own callers for one turn, and then to the next process
+//! (guarantee 10).
+
+use lock_runtime::LockRequest;
+
+use super::*;
+
+const CALLERS: usize = 7;
+
+/// Queues callers in two processes, and gives each body this time on a slow clock. Returns the
+/// process and the fencing token of each body.
+async fn bodies(kind: fn(LockRequest) -> LockRequest, body_ms: u64) -> Vec<(usize, Option<u64>)> {
+    let two = Processes::<2>::patient().await;
+    let request = |process: usize| kind(two.locks[process].lock("order:1", TTL));
+    let held = request(0).acquire(OnDrop::Release).await.unwrap();
+    let mut callers = tokio::task::JoinSet::new();
+    for process in [0, 1].repeat(CALLERS) {
+        let acquire = request(process).wait(TTL).acquire(OnDrop::Release);
+        callers.spawn(async move { (process, acquire.await.unwrap()) });
+    }
+    two.queued(1).await;
+    two.receive_notifications(0).await;
+    let _clock = SlowClock::start();
+    release(held).await;
+    let mut bodies = Vec::new();
+    while let Some(taken) = callers.join_next().await {
+        let (process, guard) = taken.unwrap();
+        two.assert_holder(&guard).await;
+        bodies.push((process, guard.fence()));
+        tokio::time::advance(Duration::from_millis(body_ms)).await;
+        release(guard).await;
+    }
+    bodies
+}
+
+fn processes(bodies: &[(usize, Option<u64>)]) -> Vec<usize> {
+    bodies.iter().map(|(process, _)| *process).collect()
+}
+
+#[tokio::test]
+async fn process_runs_three_bodies_in_its_turn() {
+    let bodies = bodies(|request| request, 20).await;
+    assert_eq!(
+        processes(&bodies),
+        [1, 1, 1, 0, 0, 0, 1, 1, 1, 0, 0, 0, 1, 0]
+    );
+}
+
+#[tokio::test]
+async fn process_runs_one_long_body_in_its_turn() {
+    let bodies = bodies(|request| request, 120).await;
+    assert_eq!(processes(&bodies), [1, 0].repeat(CALLERS));
+}
