@@ -51,3 +51,18 @@ async fn process_runs_one_long_body_in_its_turn() {
     let bodies = bodies(|request| request, 120).await;
     assert_eq!(processes(&bodies), [1, 0].repeat(CALLERS));
 }
+
+/// Guarantee 15.
+#[tokio::test]
+async fn fenced_callers_take_turns_and_get_increasing_fencing_tokens() {
+    let bodies = bodies(LockRequest::fenced, 20).await;
+    assert_eq!(
+        processes(&bodies),
+        [1, 1, 1, 0, 0, 0, 1, 1, 1, 0, 0, 0, 1, 0]
+    );
+    let fences = bodies.iter().map(|(_, fence)| fence.unwrap());
+    assert!(
+        fences.is_sorted_by(|earlier, later| earlier < later),
+        "{bodies:?}"
+    );
+}

@@ -67,6 +67,8 @@ enum Condition {
 const ALL_KINDS: &[Kind] = &[Plain, Fenced, MultiKey, Shared, SharedMultiKey, Permit];
 /// One kind for each family of scripts.
 const FAMILIES: &[Kind] = &[Plain, SharedMultiKey];
+/// The kinds that are handed off if there is a wait queue. Without one, only the first is.
+const HANDED_OFF: &[Kind] = &[Plain, Fenced];
 
 const FREE: &[Condition] = &[SlowReplies, SlowRequests];
 const HELD: &[Condition] = &[HeldByWriter, HeldByReaders];
@@ -135,9 +137,13 @@ table! {
     waited:             ALL_KINDS, [FREE, HELD],                 resp3 resp2 user_supplied replicated quorum;
     after_local_holder: ALL_KINDS, [FREE],                       resp3 resp2 replicated quorum;
     handed_off:         &[Plain],  [FREE, LOST],                 resp3 resp2 user_supplied;
-    handed_off_in_turn: &[Plain],  [FREE, LOST],                 resp3;
+    handed_off_in_turn: HANDED_OFF, [FREE, LOST],                resp3;
+    resent_in_turn:     HANDED_OFF, [FREE, LOST],                resp3;
     handoff_resent:     &[Plain],  [FREE, LOST],                 resp3 resp2;
     handoff_rejected:   &[Plain],  [FREE, LOST],                 resp3 resp2;
+    fenced_handed_off:  &[Fenced], [FREE, LOST],                 resp3;
+    fenced_resent:      &[Fenced], [FREE, LOST],                 resp3;
+    fenced_rejected:    &[Fenced], [FREE, LOST],                 resp3;
     extended:           ALL_KINDS, [FREE, LOST, UNACKNOWLEDGED], resp3 user_supplied replicated quorum;
     extension_resent:   FAMILIES,  [FREE, LOST, UNACKNOWLEDGED], resp3 replicated quorum;
     reentered:          FAMILIES,  [FREE, LOST, UNACKNOWLEDGED], resp3 replicated quorum;

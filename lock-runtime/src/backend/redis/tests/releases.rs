@@ -101,3 +101,18 @@ async fn handoff_is_replayed_as_the_release_of_the_previous_holder() {
     server.plays(&[Replies(":1")], handoff).await.unwrap();
     assert_eq!(replayed(&backend, &holder).target.token, holder.token);
 }
+
+/// Guarantee 15: without the queue script, the next caller would get no fencing token.
+#[tokio::test]
+async fn fenced_handoff_only_releases_if_the_queue_is_unusable() {
+    let (mut server, backend) = Scripted::start(one_server).await;
+    let (holder, in_doubt) = (target("a"), InDoubt::default());
+    let next = LockTarget {
+        fence: Some(TIMEOUT),
+        ..LockTarget::exclusive("a", "next", TIMEOUT)
+    };
+    let handoff = backend.hand_off(&holder, &next, &in_doubt);
+    let reply = server.plays(&[Replies(":1")], handoff).await.unwrap();
+    assert!(reply.next.is_none());
+    assert_eq!(server.last_argument, *holder.token);
+}

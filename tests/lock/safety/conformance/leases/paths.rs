@@ -144,7 +144,8 @@ pub(super) async fn waited(scene: &Scene<'_>) {
 }
 
 /// The caller waits for a holder in its own process, and sends its own request: only a plain lock
-/// that needs no acknowledgement is handed off.
+/// that needs no acknowledgement is handed off. A fenced one also needs the wait queue and a fenced
+/// holder.
 pub(super) async fn after_local_holder(scene: &Scene<'_>) {
     let is_single = !matches!(scene.link, Link::Replicated | Link::Quorum);
     let mut names = vec![scene.names[0].clone()];
@@ -152,12 +153,11 @@ pub(super) async fn after_local_holder(scene: &Scene<'_>) {
         names.push(format!("{}:other", names[0]));
     }
     let frozen = FrozenClock::new();
-    let holder = scene
-        .locks
-        .lock_all(names, PREVIOUS_TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let mut holder = scene.locks.lock_all(&names, PREVIOUS_TTL);
+    if scene.kind == Kind::Fenced && scene.link != Link::Resp3 && names.len() == 1 {
+        holder = holder.fenced();
+    }
+    let holder = holder.acquire(OnDrop::Release).await.unwrap();
     let mut call = pin!(
         scene
             .caller(scene.ttl())
@@ -181,16 +181,16 @@ pub(super) async fn handed_off(scene: &Scene<'_>) {
     assert_eq!(uses_queue(&handoffs[0]), scene.has_queue());
 }
 
-/// A hand-off through the queue begins the process's turn, in which the next one skips the queue.
+/// Within a turn, a hand-off needs the queue script only to draw a fencing token.
 pub(super) async fn handed_off_in_turn(scene: &Scene<'_>) {
-    let second_holder = async {
-        let first = previous_holder(scene).await?;
-        let mut second = pin!(previous_holder(scene));
-        assert!(poll_once(second.as_mut()).is_pending());
-        first.release().await;
-        second.await
-    };
-    assert!(!uses_queue(&hand_off(scene, second_holder, None).await[0]));
+    let handoff = &hand_off(scene, holder_in_turn(scene), None).await[0];
+    let is_fenced = scene.kind == Kind::Fenced;
+    assert_eq!(uses_queue(handoff), is_fenced);
+    assert_eq!(has_argument(handoff, "shares_turn"), is_fenced);
+}
+
+pub(super) async fn resent_in_turn(scene: &Scene<'_>) {
+    assert_resent(&hand_off(scene, holder_in_turn(scene), Some(Fault::CutReply)).await);
 }
 
 pub(super) async fn handoff_resent(scene: &Scene<'_>) {
@@ -203,6 +203,11 @@ pub(super) async fn handoff_rejected(scene: &Scene<'_>) {
     let handoffs = hand_off(scene, previous_holder(scene), Some(rejection)).await;
     assert_eq!(handoffs.len(), 1);
 }
+
+pub(super) use self::{
+    handed_off as fenced_handed_off, handoff_rejected as fenced_rejected,
+    handoff_resent as fenced_resent,
+};
 
 pub(super) async fn extended(scene: &Scene<'_>) {
     extend(scene, None).await;
@@ -273,12 +278,20 @@ async fn acquire(scene: &Scene<'_>) {
 }
 
 async fn previous_holder(scene: &Scene<'_>) -> Acquired {
-    scene
-        .locks
-        .lock_all(&scene.names, PREVIOUS_TTL)
-        .wait(WAIT)
-        .acquire(OnDrop::Release)
-        .await
+    let mut request = scene.locks.lock_all(&scene.names, PREVIOUS_TTL);
+    if scene.kind == Kind::Fenced {
+        request = request.fenced();
+    }
+    request.wait(WAIT).acquire(OnDrop::Release).await
+}
+
+/// Gets the lock in a hand-off through the queue, which begins the process's turn.
+async fn holder_in_turn(scene: &Scene<'_>) -> Acquired {
+    let first = previous_holder(scene).await?;
+    let mut second = pin!(previous_holder(scene));
+    assert!(poll_once(second.as_mut()).is_pending());
+    first.release().await;
+    second.await
 }
 
 /// Releases `holder` while the caller waits, and returns the commands that have both tokens.
