@@ -137,5 +137,5 @@ async fn retries_after_key_changes_by_this_library_are_prompt_and_rate_limited()
 async fn key_change_does_not_shorten_a_yield() {
     let entry = queued_at(first());
     entry.note_free_window();
-    assert_eq!(sleeps(&entry, &changed()).await, FREE_WINDOW);
+    assert_eq!(sleeps(&entry, &changed()).await, Duration::from_millis(4));
 }

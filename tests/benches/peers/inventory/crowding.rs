@@ -61,11 +61,10 @@ pub(super) static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
             add(name, 4, BesideLoops(3, 4), 5, keys, deployment);
         }
     }
-    let (name, deployment) = (
-        "quiet-longer-bodies".to_owned(),
-        near.with_first_waiting(300),
-    );
-    add(name, 4, BesideLoops(3, 4), 20, SINGLE, deployment);
+    for busy in [3, 5, 8] {
+        let (name, deployment) = (format!("quiet-beside-{busy}"), near.with_first_waiting(300));
+        add(name, 1 + busy, BesideLoops(3, 4), 20, SINGLE, deployment);
+    }
     for loops in [4, 16] {
         let name = format!("slow-polling-{}-loops", 3 * loops);
         let deployment = near.with_first_polling().with_first_waiting(5_000);
@@ -122,7 +121,7 @@ pub(super) fn compare(bench: &Bench, cases: &[Case]) {
         "`far`: two processes with four loops each, and the first has the round trip in the name instead of 1 ms. `quiet`: the \
          first process makes three calls per second beside three with four loops each, with 5 ms bodies. It waits for only \
          150 ms, has a round trip of 8 ms, or uses the hand-written lock. On the quorum, only one other process is busy. \
-         `longer-bodies`: they take 20 ms, and it waits for 300 ms. `slow-polling`: with 20 ms bodies, it polls every 100 ms \
+         `beside`: that many are busy, with 20 ms bodies, and it waits for 300 ms. `slow-polling`: with 20 ms bodies, it polls every 100 ms \
          for 5 s, and the hand-written lock of the others every 30 to 50 ms. \
          `two-busy-keys`: it needs two keys, and each call of the others needs one of them. \
          `without-wait`: three processes use half of the key's time, and the first waits for only 150 ms. Four others make \

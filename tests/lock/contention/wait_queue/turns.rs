@@ -7,25 +7,28 @@ use super::*;
 
 const CALLERS: usize = 7;
 
-/// Queues callers in two processes, and gives each body this time on a slow clock. Returns the
+/// Queues callers in `N` processes, and gives each body this time on a slow clock. Returns the
 /// process and the fencing token of each body.
-async fn bodies(kind: fn(LockRequest) -> LockRequest, body_ms: u64) -> Vec<(usize, Option<u64>)> {
-    let two = Processes::<2>::patient().await;
-    let request = |process: usize| kind(two.locks[process].lock("order:1", TTL));
+async fn bodies<const N: usize>(
+    kind: fn(LockRequest) -> LockRequest,
+    body_ms: u64,
+) -> Vec<(usize, Option<u64>)> {
+    let all = Processes::<N>::patient().await;
+    let request = |process: usize| kind(all.locks[process].lock("order:1", TTL));
     let held = request(0).acquire(OnDrop::Release).await.unwrap();
     let mut callers = tokio::task::JoinSet::new();
-    for process in [0, 1].repeat(CALLERS) {
+    for process in (0..N).cycle().take(N * CALLERS) {
         let acquire = request(process).wait(TTL).acquire(OnDrop::Release);
         callers.spawn(async move { (process, acquire.await.unwrap()) });
     }
-    two.queued(1).await;
-    two.receive_notifications(0).await;
+    all.queued(i64::try_from(N - 1).unwrap()).await;
+    all.receive_notifications(0).await;
     let _clock = SlowClock::start();
     release(held).await;
     let mut bodies = Vec::new();
     while let Some(taken) = callers.join_next().await {
         let (process, guard) = taken.unwrap();
-        two.assert_holder(&guard).await;
+        all.assert_holder(&guard).await;
         bodies.push((process, guard.fence()));
         tokio::time::advance(Duration::from_millis(body_ms)).await;
         release(guard).await;
@@ -39,7 +42,7 @@ fn processes(bodies: &[(usize, Option<u64>)]) -> Vec<usize> {
 
 #[tokio::test]
 async fn process_runs_three_bodies_in_its_turn() {
-    let bodies = bodies(|request| request, 20).await;
+    let bodies = bodies::<2>(|request| request, 20).await;
     assert_eq!(
         processes(&bodies),
         [1, 1, 1, 0, 0, 0, 1, 1, 1, 0, 0, 0, 1, 0]
@@ -48,14 +51,27 @@ async fn process_runs_three_bodies_in_its_turn() {
 
 #[tokio::test]
 async fn process_runs_one_long_body_in_its_turn() {
-    let bodies = bodies(|request| request, 120).await;
+    let bodies = bodies::<2>(|request| request, 120).await;
     assert_eq!(processes(&bodies), [1, 0].repeat(CALLERS));
+}
+
+/// Otherwise a quiet process with a short `wait` would fail more often than among locks that poll.
+#[tokio::test]
+async fn turns_are_shorter_if_many_processes_wait() {
+    let of_five = processes(&bodies::<5>(|request| request, 20).await);
+    let of_seven = processes(&bodies::<7>(|request| request, 20).await);
+    for (order, processes, bodies) in [(of_five, 5, 2), (of_seven, 7, 1)] {
+        // In the last round, fewer processes wait.
+        let turns = order.chunk_by(PartialEq::eq).take(2 * processes);
+        let lengths: Vec<_> = turns.map(<[usize]>::len).collect();
+        assert_eq!(lengths, vec![bodies; 2 * processes], "{order:?}");
+    }
 }
 
 /// Guarantee 15.
 #[tokio::test]
 async fn fenced_callers_take_turns_and_get_increasing_fencing_tokens() {
-    let bodies = bodies(LockRequest::fenced, 20).await;
+    let bodies = bodies::<2>(LockRequest::fenced, 20).await;
     assert_eq!(
         processes(&bodies),
         [1, 1, 1, 0, 0, 0, 1, 1, 1, 0, 0, 0, 1, 0]
