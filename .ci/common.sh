@@ -9,6 +9,9 @@ unset REDIS_URL
 build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 mkdir -p "$build"
 
+# The Rust version that the crates require, and on which the checks run.
+rust_version="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
+
 # The packages and features of tests/run.sh. Any other selection makes cargo compile the dependencies again.
 workspace=(--workspace --features "lock-runtime/cli,lock-runtime/tls-native" --locked)
 
@@ -83,19 +86,19 @@ install_ruff() {
     conda_install ruff ruff || python3 -m pip install --quiet --target "$build/tools/ruff" ruff
 }
 
-# install_cargo_tool NAME VERSION: installs a cargo subcommand into the build directory if it is missing.
+# install_cargo_tool NAME VERSION: installs a cargo subcommand into the build directory unless that version is installed.
 install_cargo_tool() {
+    PATH="$build/tools/$1/bin:$PATH"
+    [[ $(cargo "${1#cargo-}" --version 2>/dev/null) != "$1 $2."* ]] || return 0
     # A tool's own manifest may optimize its dependencies even with --debug, which takes longer than the check.
-    conda_install "$1" "$1=$2" ||
-        CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --config 'profile.dev.package."*".opt-level=0' \
-            --root "$build/tools/$1" --version "^$2" "$1"
+    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --config 'profile.dev.package."*".opt-level=0' \
+        --root "$build/tools/$1" --version "^$2" "$1"
 }
 
-# use_toolchain VERSION TARGET...: selects a Rust version, with the standard libraries of these targets, for the rest of
+# use_targets TARGET...: selects the required Rust version, with the standard libraries of these targets, for the rest of
 # the step. It comes from rustup if possible, and otherwise from conda-forge. Returns `$skipped` if neither has it.
-use_toolchain() {
-    local version=$1 prefix="$build/tools/rust-$1" target options=() packages=()
-    shift
+use_targets() {
+    local version=$rust_version prefix="$build/tools/rust-$rust_version" target options=() packages=()
     for target in "$@"; do
         options+=(--target "$target")
         packages+=("rust-std-$target=$version")

@@ -1,4 +1,5 @@
-//! Sets `cfg(snapshot_compiler)` on the Rust version of the compile-fail snapshots.
+//! Sets `cfg(snapshot_compiler)` on the `rust-version` of the manifest, which produced the
+//! compile-fail snapshots.
 //!
 //! The tests compare the compiler's messages and forbid warnings only on that version, because any
 //! later one can reword a message or add a warning.
@@ -6,7 +7,7 @@
 use std::env;
 use std::process::Command;
 
-const SNAPSHOT_VERSION: &str = "1.95";
+const SNAPSHOT_VERSION: &str = env!("CARGO_PKG_RUST_VERSION");
 
 fn main() {
     println!("cargo::rerun-if-env-changed=RUSTC");

@@ -12,9 +12,10 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 required="redis-server redis-cli openssl script"
 optional="twemproxy python node timeout"
-redis_py=7.1.0
+node=26
+redis_py=8.2.1
 redlock=5.0.0-beta.2
-ioredis=5.11.1
+ioredis=6.2.0
 
 is_installed() {
     case $1 in
@@ -25,7 +26,7 @@ is_installed() {
         # Debian installs it in /usr/sbin.
         twemproxy) command -v nutcracker || [ -x /usr/sbin/nutcracker ] ;;
         python) python3 -m pip --version ;;
-        node) command -v node && command -v npm ;;
+        node) command -v npm && [[ $(node --version) =~ ^v([0-9]+) ]] && ((BASH_REMATCH[1] >= node)) ;;
     esac >/dev/null 2>&1
 }
 
@@ -51,7 +52,8 @@ packages_of() {
         apk:twemproxy) echo twemproxy ;;
         apk:python) echo python3 py3-pip ;;
         brew:python | brew:node) echo "$1" ;;
-        ?*:node) echo nodejs npm ;;
+        # If Node.js is installed but too old, the system's package would not help.
+        ?*:node) { command -v node && command -v npm; } >/dev/null || echo nodejs npm ;;
         # macOS lacks it.
         ?*:timeout) echo coreutils ;;
     esac
@@ -126,6 +128,9 @@ print_advice() {
     [ "$manager" != brew ] || as_root=''
     if [ ${#packages[@]} -gt 0 ]; then
         printf 'To install the missing packages, run this%s:\n    %s\n' "$as_root" "${refresh:+$refresh && }$install ${packages[*]}"
+    fi
+    if [[ $missing == *node* ]]; then
+        echo "The Node test needs Node.js $node or later, with npm. If your system's package is older, see https://nodejs.org/en/download."
     fi
 }
 
@@ -209,9 +214,9 @@ set -- cargo test --workspace --features lock-runtime/cli,lock-runtime/tls-nativ
 
 status=0
 "$@" || status=$?
+print_advice >&2
 for program in $missing; do
     echo "Left out because $program is missing: the tests with '$(tests_of "$program")' in their names." >&2
 done
-print_advice >&2
 [ -z "$old_redis" ] || echo "$old_redis" >&2
 exit "$status"

@@ -15,5 +15,6 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v7
-      - run: cargo install --locked --version '^0.19' cargo-deny
+      - uses: ./.github/actions/rust
+      - run: cargo install --locked --version '^0.22' cargo-deny
       - run: cargo deny --locked --workspace check advisories

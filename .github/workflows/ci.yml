@@ -15,10 +15,11 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       # The expected compiler messages and the lints depend on the Rust version.
-      - run: rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt --no-self-update
+      - uses: ./.github/actions/rust
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: .ci/run
-        env:
-          RUSTUP_TOOLCHAIN: 1.95.0
 
   # Runs the README's test command with the compiler that a new contributor has.
   stable:
@@ -27,17 +28,12 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install stable --profile minimal --component rust-src --no-self-update
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: tests/run.sh
         env:
           RUSTUP_TOOLCHAIN: stable
-
-  # Checks both crates with the `rust-version` of Cargo.toml.
-  msrv:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v7
-      - run: .ci/long msrv
 
   # Compares the public API with the latest release, which is a commit in the history.
   semver:
@@ -48,10 +44,8 @@ jobs:
         with:
           fetch-depth: 0
       # cargo-semver-checks reads the rustdoc output of only some Rust versions.
-      - run: rustup toolchain install 1.95.0 --profile minimal --no-self-update
+      - uses: ./.github/actions/rust
       - run: .ci/long semver
-        env:
-          RUSTUP_TOOLCHAIN: 1.95.0
 
   # Runs the tests that need no Redis server, and starts the command.
   unit-tests:
@@ -63,5 +57,6 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v7
+      - uses: ./.github/actions/rust
       - run: cargo test --locked -p lock-macros -p lock-runtime --lib
       - run: cargo run --locked -p lock-runtime --features actix,axum,cli,metrics,metrics-0_25,tls-native,tonic -- --version

@@ -18,8 +18,6 @@ jobs:
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0
-      - run: rustup toolchain install 1.95.0 --profile minimal --no-self-update
+      - uses: ./.github/actions/rust
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server
       - run: .ci/long rolling shuttle
-        env:
-          RUSTUP_TOOLCHAIN: 1.95.0

@@ -149,9 +149,8 @@ impl Timeline {
                 .lanes
                 .iter()
                 .rfind(|other| other.acquired < lane.acquired && other.overlaps(lane));
-            let overlap = running.map_or(String::new(), |other| {
-                format!(" while {} is still running", other.name)
-            });
+            let overlap =
+                running.map_or_default(|other| format!(" while {} is still running", other.name));
             events.push((lane.acquired, format!("{name} acquires the lock{overlap}")));
             if lane.expiry() < lane.finished {
                 let notice = if lane.notified {

@@ -228,10 +228,7 @@ mod tests {
     }
 
     fn error(source: &str) -> String {
-        time(source)
-            .err()
-            .map(|error| error.to_string())
-            .unwrap_or_default()
+        time(source).err().map_or_default(|error| error.to_string())
     }
 
     #[test]

@@ -38,9 +38,7 @@ impl Errors {
 
     /// Generates one `compile_error!` per error.
     pub(crate) fn into_tokens(self) -> TokenStream {
-        self.found
-            .map(syn::Error::into_compile_error)
-            .unwrap_or_default()
+        self.found.map_or_default(syn::Error::into_compile_error)
     }
 
     /// Returns the messages, for tests.

@@ -131,9 +131,7 @@ mod tests {
             ),
             ("", ""),
         ] {
-            let found = runtime_in(manifest)
-                .map(|name| name.to_string())
-                .unwrap_or_default();
+            let found = runtime_in(manifest).map_or_default(|name| name.to_string());
             assert_eq!(found, name, "{manifest}");
         }
     }

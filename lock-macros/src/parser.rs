@@ -136,7 +136,7 @@ impl KeySource {
 fn has_placeholder(tokens: TokenStream) -> bool {
     tokens.into_iter().any(|token| match token {
         TokenTree::Literal(literal) => literal.to_string().split('<').skip(1).any(|rest| {
-            let name = rest.split_once('>').map_or("", |(name, _)| name);
+            let name = rest.split_once('>').map_or_default(|(name, _)| name);
             name.starts_with(|c: char| c.is_alphabetic() || c == '_') && !name.contains(['{', '}'])
         }),
         TokenTree::Group(group) => has_placeholder(group.stream()),

@@ -39,8 +39,7 @@ impl<'a> Scope<'a> {
             bindings,
             loop_bindings: for_clause
                 .and_then(Opt::value)
-                .map(|for_clause| bindings_in(&for_clause.pat))
-                .unwrap_or_default(),
+                .map_or_default(|for_clause| bindings_in(&for_clause.pat)),
             has_invalid_loop: for_clause.is_some_and(|for_clause| for_clause.value().is_none()),
             receiver: sig.receiver().map(|receiver| receiver.self_token.span),
             const_generics: const_generics.collect(),

@@ -25,7 +25,7 @@ impl Drop for D {
 
 impl D {
     fn touch(&self) {
-        assert!(!self.0.is_empty());
+        assert_ne!(self.0, "");
     }
 
     fn temporary(&self) -> (Self, u8) {

@@ -68,7 +68,7 @@ async fn busy(call: impl AsyncFn(u64) -> Outcome, field: &str) -> (LockError, St
     let locks = LockManager::in_memory();
     assert_eq!(locks.scope(call(7)).await.unwrap(), 7);
     let _held = locks
-        .lock("order:7", Duration::from_secs(60))
+        .lock("order:7", Duration::from_mins(1))
         .acquire(OnDrop::Release)
         .await
         .unwrap();

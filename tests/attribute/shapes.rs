@@ -612,7 +612,7 @@ mod options {
     #[redis_lock(key = "guarded", ttl = "10s", manager = locks, lease = lock)]
     async fn guarded(locks: &LockManager) -> Outcome<(String, bool)> {
         let remaining = lock.remaining();
-        lock.extend(Duration::from_secs(60)).await?;
+        lock.extend(Duration::from_mins(1)).await?;
         let other = async { lock.is_lost() };
         Ok((
             lock.token().to_owned(),

@@ -143,8 +143,7 @@ mod future_size {
 mod nesting_depth {
     use super::*;
 
-    /// Checking `Send` uses 6 steps per level of the compiler's default recursion limit of 128. On
-    /// Rust 1.95 it uses 5, because `pin!` does not wrap its value there.
+    /// Checking `Send` uses 6 steps per level of the compiler's default recursion limit of 128.
     #[test]
     fn twenty_nested_calls_are_send() {
         let (id, keys) = run_with_keys(is_send(level_20(7)));

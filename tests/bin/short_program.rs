@@ -209,7 +209,7 @@ async fn lead(url: String, awaits_release: bool) -> Result {
 
 async fn lock(locks: &LockManager, key: &str) -> std::result::Result<LockGuard, LockError> {
     locks
-        .lock(key, Duration::from_secs(600))
+        .lock(key, Duration::from_mins(10))
         .acquire(OnDrop::Release)
         .await
 }

@@ -3,7 +3,7 @@
 # copied from the manual into a project outside the workspace, so that nothing else builds the brokers' clients.
 #
 # Usage: tests/checks/brokers.sh [TEST_ARGUMENT...], such as kafka or --show-output
-# Requires redis-server, pkg-config, Python, micromamba and access to the registry. Installs RabbitMQ and librdkafka from
+# Requires redis-server, make, a C++ compiler, Python, micromamba and access to the registry. Installs RabbitMQ from
 # conda-forge into the build directory, and NATS from Debian unless it is on the PATH. Exits with 77 if a program is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -36,12 +36,11 @@ require() {
     fi
 }
 
-# Ignores the system's packages: RabbitMQ 3 has no default delivery limit, and rdkafka needs a recent librdkafka.
-install_rabbitmq_and_librdkafka() {
+# Ignores the system's packages: RabbitMQ 3 has no default delivery limit.
+install_rabbitmq() {
     [ ! -e "$tools/conda/installed" ] || return 0
     require micromamba
-    micromamba create --quiet --yes --prefix "$tools/conda" --override-channels -c conda-forge \
-        rabbitmq-server=4.2 librdkafka=2.14 zlib
+    micromamba create --quiet --yes --prefix "$tools/conda" --override-channels -c conda-forge rabbitmq-server=4.2
     touch "$tools/conda/installed"
 }
 
@@ -83,8 +82,7 @@ async-nats = { version = "0.53", default-features = false, features = ["jetstrea
 axum = "0.8"
 lapin = { version = "4", default-features = false, features = ["tokio"] }
 lock-runtime = { path = "$root/lock-runtime", features = ["axum"] }
-rdkafka = { version = "0.39", default-features = false, features = ["dynamic-linking", "tokio"] }
-rdkafka-sys = { version = "=4.10.0", default-features = false } # later versions can require a newer librdkafka
+rdkafka = { version = "0.40", default-features = false, features = ["tokio"] }
 tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "time"] }
 tracing-subscriber = "0.3"
 $(grep -E '^(anyhow|futures-util) = ' "$manual/recipes.md")
@@ -172,21 +170,18 @@ print(*(s.getsockname()[1] for s in [socket.create_server(("127.0.0.1", 0)) for 
     export AMQP_URL="amqp://127.0.0.1:$amqp/%2f"
 }
 
-for program in "${REDIS_SERVER_BIN:-redis-server}" pkg-config python3; do
+for program in "${REDIS_SERVER_BIN:-redis-server}" make c++ python3; do
     require "$program"
 done
 mkdir -p "$tools" "$project"
-install_rabbitmq_and_librdkafka
+install_rabbitmq
 install_nats
 write_manifest
 write_services
 
-export CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=fallback PKG_CONFIG_PATH=$tools/conda/lib/pkgconfig
-# LD_LIBRARY_PATH would also replace the libraries of cargo and Redis.
-export CARGO_ENCODED_RUSTFLAGS="-Clink-arg=-Wl,-rpath,$tools/conda/lib"
 options=(--manifest-path "$project/Cargo.toml" --target-dir "$project/target")
 rustfmt --check --edition 2024 "$sources"/{main,shop,clients/*}.rs
-cargo clippy --quiet "${options[@]}" --bins --test recipe -- -D warnings
+CARGO_BUILD_WARNINGS=deny cargo clippy --quiet "${options[@]}" --bins --test recipe
 cargo test --quiet "${options[@]}" --test recipe --no-run
 start_rabbitmq
 # The tests wait most of the time.

@@ -31,12 +31,12 @@ apt_install() {
 
 # Sets `toolchain` to the environment of a compiler that has the standard library of `target`.
 find_toolchain() {
-    local version=1.94.0 prefix="$build/tools/rust-src"
+    local prefix="$build/tools/rust-src-$rust_version"
     toolchain=()
     ! rustup target add "$target" || return 0
     if [ ! -x "$prefix/bin/cargo" ] &&
-        ! micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "rust=$version" "rust-src=$version"; then
-        echo "Neither rustup nor conda-forge can provide the standard library for $target."
+        ! micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "rust=$rust_version" "rust-src=$rust_version"; then
+        echo "Neither rustup nor conda-forge can provide the standard library of Rust $rust_version for $target."
         exit "$skipped"
     fi
     # The unwinder for musl is partly C++.
@@ -48,7 +48,7 @@ find_toolchain() {
 # cross_cargo SUBCOMMAND ARGUMENT...: runs cargo for `target`. A warning is an error, because no other check compiles the
 # tests for it.
 cross_cargo() {
-    env "${toolchain[@]}" CARGO_TARGET_DIR="$cross" RUSTFLAGS="-D warnings" CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
+    env "${toolchain[@]}" CARGO_TARGET_DIR="$cross" CARGO_BUILD_WARNINGS=deny CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
         cargo "$1" --locked --target "$target" "${@:2}"
 }
 

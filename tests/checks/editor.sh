@@ -2,7 +2,7 @@
 # Checks with rust-analyzer that the attribute does not change hovers or "Go to definition" in a function's body.
 #
 # Usage: tests/checks/editor.sh [CHECKOUT], to test the library of another checkout.
-# Requires python3. Installs rust-analyzer from conda-forge or rustup, and exits with 77 if neither has it.
+# Requires python3. Installs rust-analyzer from rustup or conda-forge, and exits with 77 if neither has it.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 checkout=$(cd "${1:-$root}" && pwd)
@@ -10,16 +10,17 @@ cd "$root"
 # shellcheck source=.ci/common.sh
 source .ci/common.sh
 
-# The server, the compiler and the source of the standard library must have the same version.
-version=1.95.0
-prefix=$build/tools/rust-analyzer-$version
-if [ -x "$prefix/bin/rust-analyzer" ] || { command -v micromamba >/dev/null &&
-    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "rust=$version" "rust-src=$version"; }; then
-    PATH=$prefix/bin:$PATH
-elif rustup toolchain install "$version" --profile minimal --component rust-analyzer,rust-src --no-self-update; then
-    export RUSTUP_TOOLCHAIN=$version
+prefix=$build/tools/rust-analyzer
+if rustup toolchain install "$rust_version" --profile minimal --component rust-analyzer,rust-src --no-self-update; then
+    export RUSTUP_TOOLCHAIN=$rust_version
+elif [ -x "$prefix/bin/rust-analyzer" ] || { command -v micromamba >/dev/null &&
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge rust rust-src; }; then
+    # conda-forge's compiler can be too old for the crate, so only the server and the source of its library are used.
+    mkdir -p "$prefix/server"
+    ln -sf ../bin/rust-analyzer "$prefix/server/"
+    export PATH=$prefix/server:$PATH RUST_SRC_PATH=$prefix/lib/rustlib/src/rust/library
 else
-    echo "Neither conda-forge nor rustup can install rust-analyzer $version."
+    echo "Neither rustup nor conda-forge can install rust-analyzer."
     exit "$skipped"
 fi
 rust-analyzer --version

@@ -3,7 +3,7 @@
 # into a project outside the workspace, in edition 2021, which services with the older versions usually have.
 # Without its recipe, a locked tonic method must fail to compile with a note that names the supported version.
 #
-# Usage: tests/checks/frameworks.sh [FRAMEWORK@VERSION...], such as salvo@0.90
+# Usage: tests/checks/frameworks.sh [FRAMEWORK@VERSION...], such as salvo@1.1
 # Requires access to the registry.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -80,7 +80,7 @@ TOML
     cargo clippy --quiet --tests "${options[@]}"
 }
 
-# The workspace's version of actix-web is too old to accept HTTP/2 on the recipe's listener.
+# The workspace builds actix-web without HTTP/2.
 check_actix_web() {
     check_http 'HttpServer::new' <<TOML
 actix-web = { version = "$version", default-features = false, features = ["http2"] }
@@ -112,9 +112,7 @@ salvo = { version = "$version", default-features = false, features = ["catch-pan
 TOML
 }
 
-# Selects the newest version that this Rust compiles.
-export CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=fallback
-[ $# -gt 0 ] || set -- tonic@0.12 tonic@0.13 actix-web@4.25 axum@0.7 poem@3 salvo@1
+[ $# -gt 0 ] || set -- tonic@0.12 tonic@0.13 actix-web@4 axum@0.7 poem@3 salvo@1
 for name in "$@"; do
     framework=${name%@*} version=${name#*@}
     # The folder is kept, so that the next run reuses the build.

@@ -5,7 +5,7 @@
 #   tests/checks/fresh-machine.sh COMMAND...   runs a command on the machine that a failed run has left, with the current sources
 #
 # The machine has a C compiler, git, sudo, CA certificates, and the newest Rust from rustup or conda-forge with rust-src. The
-# commands run as an ordinary user, with at most 1,024 open files, with Cargo's new build layout, and in a path with a space.
+# commands run as an ordinary user, with at most 1,024 open files, and in a path with a space.
 #
 # Needs Linux and root, and exits with 77 if it cannot run here. The machine is a chroot that shares the host's network. It is
 # not a sandbox: run only code that you would run as root.
@@ -47,7 +47,7 @@ enter() {
 # variables of Cargo only shorten the build.
 as_user() {
     enter prlimit --nofile=1024 setpriv --reuid "$user_id" --regid "$user_id" --init-groups \
-        env --chdir "$checkout" HOME="$home" PATH=/usr/local/bin:/opt/rust/bin:/usr/bin LANG=C.UTF-8 CI=true \
+        env --chdir "$checkout" HOME="$home" PATH=/opt/rust/bin:/usr/bin LANG=C.UTF-8 CI=true \
         CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false "${download_settings[@]}" "$@"
 }
 
@@ -93,27 +93,13 @@ install_debian() {
     enter setpriv --reuid "$user_id" --regid "$user_id" --init-groups mkdir -p "$checkout" "$home/.cargo"
 }
 
-# Before Rust 1.100, only a nightly cargo has the new layout. The compiler must still behave as a stable one.
-enable_new_build_layout() {
-    local program
-    printf '#!/bin/sh\nRUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_DIR_NEW_LAYOUT=true exec /opt/rust/bin/cargo "$@"\n' |
-        install /dev/stdin "$root/usr/local/bin/cargo"
-    for program in rustc rustdoc; do
-        printf '#!/bin/sh\nunset RUSTC_BOOTSTRAP\nexec /opt/rust/bin/%s "$@"\n' "$program" |
-            install /dev/stdin "$root/usr/local/bin/$program"
-    done
-}
-
 install_rust() {
     local prefix="$root/opt/rust" config="${CARGO_HOME:-$HOME/.cargo}/config.toml"
     if RUSTUP_HOME="$folder/rustup" rustup toolchain install stable --profile minimal --component rust-src --no-self-update; then
         mv "$folder"/rustup/toolchains/stable-* "$prefix"
     elif ! micromamba create --quiet --yes --always-copy --prefix "$prefix" --override-channels -c conda-forge --no-deps \
-        rust rust-src "rust-std-$(rustc --print host-tuple)"; then
-        skip "Neither rustup nor conda-forge can install Rust."
-    fi
-    if [ "$("$prefix/bin/rustc" --version | cut -d . -f 2)" -lt 100 ]; then
-        enable_new_build_layout
+        {rust,rust-src,"rust-std-$(rustc --print host-tuple)"}">=$rust_version"; then
+        skip "Neither rustup nor conda-forge can install Rust $rust_version or later."
     fi
     if [ -f "$config" ]; then
         awk '/^\[/ { is_source = /^\[source\./ } is_source' "$config" >"$root$home/.cargo/config.toml"
@@ -152,9 +138,5 @@ copy_sources
 as_user sh -ec 'echo "Debian $(cat /etc/debian_version)"; rustc --version; test -d "$(rustc --print sysroot)/lib/rustlib/src"'
 
 step "the README's example" as_user cargo run --example order_service
-if [ -d "$root$checkout/target/debug/deps" ]; then
-    echo "Cargo has used its old build layout." >&2
-    exit 1
-fi
 step "the README's tests" as_user tests/run.sh
 rm -rf --one-file-system "$folder"

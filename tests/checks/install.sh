@@ -140,7 +140,8 @@ copied_examples() {
             crates_of "[\`$name\`]"
         } >"copies/$name/Cargo.toml"
     done
-    cargo build --quiet
+    # This also finds a crate that a row lists but its example does not use.
+    CARGO_BUILD_WARNINGS=deny cargo build --quiet
     for name in copies/*; do
         # The workspace has combined the features of all copies, which would hide one that a row lacks.
         cargo check --quiet -p "${name##*/}"

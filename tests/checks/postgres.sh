@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Runs the manual's recipe for database transactions against temporary PostgreSQL and Redis servers. The recipe and its
 # dependencies are copied from the manual into a project outside the workspace, so that nothing else builds sqlx.
-# The recipe must also compile with sqlx 0.8, because 0.9 needs a newer Rust than this crate does.
 #
 # Usage: tests/checks/postgres.sh [FILTER]
 # Requires redis-server and access to the registry. Uses the PostgreSQL on the PATH or Debian's, and otherwise installs it
@@ -94,15 +93,6 @@ TOML
 cp Cargo.lock "$project/"
 awk '/^```/ { if (code ~ /use sqlx::/) printf "%s", code; code = ""; next } { code = code $0 "\n" }' \
     lock-runtime/docs/orders.md >"$project/recipe.rs"
-
-older=$build/postgres-sqlx-0.8
-mkdir -p "$older/src"
-sed -E 's/^(sqlx = \{ version = )"[^"]*"/\1"0.8"/' "$project/Cargo.toml" >"$older/Cargo.toml"
-grep -q '^sqlx = { version = "0.8"' "$older/Cargo.toml"
-cp Cargo.lock "$older/"
-sed 's/^async fn /pub &/' "$project/recipe.rs" >"$older/src/lib.rs"
-cargo check --quiet --lib --manifest-path "$older/Cargo.toml" --target-dir "$project/target"
-echo "The recipe compiles with sqlx 0.8."
 
 run_tests() {
     cargo test --manifest-path "$project/Cargo.toml" --target-dir "$project/target" "$@"

@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # This also installs Python and pip.
 tests/run.sh --test lua --no-run
 
-tree_sitter=0.25.2
+tree_sitter=0.27.0
 grammar=0.5.0
 build="$(cargo metadata --no-deps --format-version 1 --locked | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 export PYTHONPATH="$build/tools/tree-sitter-$tree_sitter-lua-$grammar"

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lock_runtime::{Holder, LockError, LockManager, LockRequest};
 
 /// Longer than any run, even on a busy machine.
-pub(crate) const LONG: Duration = Duration::from_secs(600);
+pub(crate) const LONG: Duration = Duration::from_mins(10);
 
 /// The key that every call needs, without its prefix.
 pub(crate) const KEY: &str = "job";
@@ -33,7 +33,7 @@ impl Call {
     pub(crate) fn parse(data: &[u8]) -> (Self, impl Iterator<Item = &[u8]>) {
         use Mode::{Exclusive, Fenced, Permits, SeveralKeys, Shared};
 
-        let digit = usize::from(data.first().map_or(0, |byte| byte.wrapping_sub(b'0')) % 10);
+        let digit = usize::from(data.first().map_or_default(|byte| byte.wrapping_sub(b'0')) % 10);
         let call = Self {
             mode: [Exclusive, Shared, Permits, Fenced, SeveralKeys][digit % 5],
             waits: digit >= 5,

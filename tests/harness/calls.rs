@@ -87,7 +87,7 @@ fn assert_rejected(key: &str, call: Call<'_>) {
     let locks = LockManager::builder().prefix("").build_in_memory();
     block_on(async {
         let other = locks
-            .lock(key, Duration::from_secs(60))
+            .lock(key, Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await
             .expect("the lock is free");

@@ -12,7 +12,7 @@ use crate::{TempDir, eventually, free_port, temp_dir_in_memory};
 /// The number of hash slots in a cluster.
 pub const SLOTS: u16 = 16_384;
 /// How long the nodes may take to converge on a busy machine.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Three primaries that each own a third of the slots, optionally with one replica each.
 pub struct ClusterSet {

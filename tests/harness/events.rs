@@ -62,7 +62,7 @@ impl Event {
     /// Returns a field, or an empty string.
     #[must_use]
     pub fn field(&self, name: &str) -> &str {
-        self.fields.get(name).map_or("", String::as_str)
+        self.fields.get(name).map_or_default(String::as_str)
     }
 
     /// Returns how long the message says that a key stays blocked, rounded to whole seconds.

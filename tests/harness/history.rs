@@ -107,8 +107,10 @@ impl Interval {
     // Returns the end of the body or of its lease, whichever comes first. A body may outlive its
     // lease, and another body that starts after the lease has ended is not a violation.
     fn valid_until(&self) -> u64 {
-        self.end
-            .min(self.deadline.max(self.call.map_or(0, Call::full_lease_end)))
+        self.end.min(
+            self.deadline
+                .max(self.call.map_or_default(Call::full_lease_end)),
+        )
     }
 
     fn was_valid(&self) -> bool {
@@ -278,7 +280,7 @@ impl History {
         let mut open: HashMap<&str, usize> = HashMap::new();
         let mut intervals: Vec<Interval> = Vec::new();
         // Ignore an incomplete last line. Its process is still writing it or was killed.
-        let whole = text.rfind('\n').map_or("", |end| &text[..end]);
+        let whole = text.rfind('\n').map_or_default(|end| &text[..end]);
         for line in whole.lines() {
             apply(line, &mut open, &mut intervals).unwrap_or_else(|| {
                 panic!(

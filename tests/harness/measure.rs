@@ -133,7 +133,7 @@ impl Table {
         let mut text = String::new();
         for (number, row) in self.rows.iter().enumerate() {
             for (column, width) in widths.iter().enumerate() {
-                let cell = row.get(column).map_or("", String::as_str);
+                let cell = row.get(column).map_or_default(String::as_str);
                 let _ = write!(text, "| {cell:<width$} ");
             }
             text.push_str("|\n");

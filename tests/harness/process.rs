@@ -16,7 +16,7 @@ use crate::{PATIENCE, clock, eventually, lock};
 const ALONE: &str = "LOCK_TESTS_ALONE";
 
 /// The timeout for a test that runs in a separate process.
-const CHILD_TEST_TIMEOUT: Duration = Duration::from_secs(300);
+const CHILD_TEST_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The part of libtest's summary which shows that exactly one test has passed.
 ///

@@ -14,7 +14,7 @@ use crate::managers::patient;
 use crate::proxy::Proxy;
 use crate::server::{RedisServer, blocking};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// The source of each script, recorded from the commands that a manager sends to a temporary
 /// server.

@@ -15,7 +15,7 @@ use crate::{PATIENCE, eventually, free_port};
 /// The name under which the Sentinels monitor the primary.
 pub const NAME: &str = "locks";
 /// How long Sentinels and replicas may take to converge on a busy machine.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How many Sentinels must agree that the primary is down.
 const QUORUM: &str = "2";
 /// The Sentinels' settings for the primary, which make failovers fast.
@@ -60,9 +60,7 @@ impl SentinelSet {
         let mut servers: Vec<RedisServer> = Vec::new();
         for _ in 0..=replicas {
             let tls = tls();
-            let mut args = tls
-                .map(|(port, files)| files.args(port))
-                .unwrap_or_default();
+            let mut args = tls.map_or_default(|(port, files)| files.args(port));
             // Start the initial synchronization without the default delay.
             args.extend(["--repl-diskless-sync-delay", "0"].map(str::to_owned));
             if let Some(primary) = servers.first() {
@@ -86,8 +84,7 @@ impl SentinelSet {
             let tls = tls();
             let mut config = config.clone();
             for pair in tls
-                .map(|(port, files)| files.args(port))
-                .unwrap_or_default()
+                .map_or_default(|(port, files)| files.args(port))
                 .chunks(2)
             {
                 writeln!(config, "{} {}", pair[0].trim_start_matches('-'), pair[1])

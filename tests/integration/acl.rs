@@ -13,7 +13,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually};
 
 const PAGE: &str = include_str!("../../lock-runtime/docs/redis-acl.md");
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Returns the section of `redis-acl.md` whose permissions apply to every topology.
 fn common_section() -> &'static str {

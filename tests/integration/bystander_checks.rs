@@ -285,8 +285,7 @@ async fn stall_at_the_end_of_a_workload_is_recorded() {
         () = async { std::thread::sleep(MARGIN) } => {}
     }
     let stalls = CallHistory::load(&path).disturbances;
-    assert!(
-        matches!(&stalls[..], [stall] if stall.end >= stall.start + MARGIN),
+    std::assert_matches!(&stalls[..], [stall] if stall.end >= stall.start + MARGIN,
         "{stalls:?}"
     );
 }

@@ -26,7 +26,7 @@ use tests::process::Process;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 fn redis_lock(server: &RedisServer, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redis-lock-to-test"));

@@ -22,7 +22,7 @@ use crate::frameworks::send_until_reset;
 mod stopped_work;
 
 /// Longer than any test takes. The tests shorten it in Redis once the late write has landed.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 type Outcome = Result<(), LockError>;
 

@@ -23,7 +23,7 @@ mod streams;
 mod time_limit;
 mod uploads;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// How the shop locks an order.
 #[derive(Clone, Copy, Debug, Default)]

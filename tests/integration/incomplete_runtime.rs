@@ -8,7 +8,7 @@ use tests::managers::patient;
 use tests::server::RedisServer;
 use tokio::runtime::Builder;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 #[test]
 fn error_names_the_missing_runtime_driver() {

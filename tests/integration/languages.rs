@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 /// prefix itself, and the Python or Node client is given the full key.
 const KEY: &str = "lock:order:1";
 /// A ttl that outlasts the test.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 /// A ttl that is short enough for a test to wait until the key expires.
 const SHORT: Duration = Duration::from_secs(3);
 

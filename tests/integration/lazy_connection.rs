@@ -8,7 +8,7 @@ use tests::process::ran_in_separate_process;
 use tests::server::RedisServer;
 use tests::{PATIENCE, events, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Calls are `Unavailable` until the server starts, and then the first call succeeds
 /// (guarantees 4 and 9).

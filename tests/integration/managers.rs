@@ -17,7 +17,7 @@ use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 #[redis_lock(key = "order:<id>", ttl = "60s", lease = lock)]
 async fn pay(id: u64) -> Result<String, LockError> {
@@ -224,7 +224,7 @@ fn operations_outside_a_runtime_fail_and_leave_no_key() {
         runtime.block_on(patient().connect(&url)).unwrap()
     });
     let first_call = poll_once(pin!(own.lock("order:1", TTL).acquire(OnDrop::Release)));
-    assert!(matches!(first_call, Poll::Ready(Err(error)) if error.is_unavailable()));
+    std::assert_matches!(first_call, Poll::Ready(Err(error)) if error.is_unavailable());
     for locks in [own, supplied, quorum] {
         let guard = runtime
             .block_on(locks.lock("order:1", TTL).acquire(OnDrop::Release))
@@ -504,11 +504,9 @@ mod on_a_paused_clock {
 
     #[track_caller]
     fn assert_mentions_paused_clock(error: &LockError) {
-        assert!(
-            matches!(
-                error.kind(),
-                LockErrorKind::Connect | LockErrorKind::Unavailable
-            ),
+        std::assert_matches!(
+            error.kind(),
+            LockErrorKind::Connect | LockErrorKind::Unavailable,
             "{error}"
         );
         let Some(cause) = error.store_error() else {

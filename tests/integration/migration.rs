@@ -6,7 +6,7 @@ use tests::managers::{patient, patient_connection};
 use tests::server::RedisServer;
 
 const KEY: &str = "lock:order:7";
-const TTL: std::time::Duration = std::time::Duration::from_secs(60);
+const TTL: std::time::Duration = std::time::Duration::from_mins(1);
 
 #[allow(
     clippy::unused_async,

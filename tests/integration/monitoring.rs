@@ -153,7 +153,7 @@ fn metrics_in(query: &str) -> Vec<(&str, Vec<&str>)> {
         let labels = rest
             .strip_prefix('{')
             .and_then(|rest| rest.split_once('}'))
-            .map_or("", |(labels, _)| labels);
+            .map_or_default(|(labels, _)| labels);
         let outcome = labels
             .split("outcome")
             .nth(1)

@@ -353,8 +353,13 @@ fn packages_contain_licences_and_every_linked_page() {
     }
 }
 
-/// A crate outside the workspace, with the dependencies of the README's web service.
-/// `.ci/long install` builds the first program with its own, shorter list.
+/// Returns the dependency section of the README's first program.
+fn opening_dependencies() -> String {
+    let manifest = block_containing("README.md", "[patch.crates-io]");
+    manifest.split("[patch").next().unwrap().to_owned()
+}
+
+/// A crate outside the workspace.
 struct ExternalCrate {
     dir: TempDir,
     name: String,
@@ -363,10 +368,9 @@ struct ExternalCrate {
 impl ExternalCrate {
     const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/outside");
 
-    /// Creates the crate. `adapt` can edit the README's dependency section.
-    fn new(name: &str, edition: &str, adapt: impl FnOnce(String) -> String) -> Self {
+    /// Creates the crate. `dependencies` is the rest of its manifest.
+    fn new(name: &str, edition: &str, dependencies: &str) -> Self {
         let runtime = workspace().join("lock-runtime").display().to_string();
-        let dependencies = block_containing("README.md", "axum = ") + "\n";
         // The build is offline, and the workspace does not download this crate's default features.
         let dependencies = dependencies.replace(
             r#"tracing-subscriber = "0.3""#,
@@ -383,7 +387,7 @@ impl ExternalCrate {
             dir: temp_dir(),
             name,
         };
-        let manifest = package + &adapt(dependencies) + &patch;
+        let manifest = package + &dependencies + "\n" + &patch;
         external.write("Cargo.toml", &manifest);
         // The build is offline, so it must use the versions that the workspace has downloaded.
         external.write("Cargo.lock", &read("Cargo.lock"));
@@ -469,7 +473,7 @@ struct ReadmeService {
 impl ReadmeService {
     /// Builds and starts the program. `adapt` can edit its source.
     async fn start(name: &str, edition: &str, adapt: impl FnOnce(String) -> String) -> Self {
-        let shop = ExternalCrate::new(name, edition, |dependencies| dependencies);
+        let shop = ExternalCrate::new(name, edition, &block_containing("README.md", "axum = "));
         Self::start_in(shop, adapt).await
     }
 
@@ -517,7 +521,7 @@ impl ReadmeService {
 async fn opening_program_runs_outside_the_workspace() {
     let server = RedisServer::start().await;
     let program = block_containing("README.md", "fn sync_order");
-    let shop = ExternalCrate::new("opening", "2024", |dependencies| dependencies);
+    let shop = ExternalCrate::new("opening", "2024", &opening_dependencies());
     shop.write(
         "src/main.rs",
         &program.replace("redis://127.0.0.1:6379", &server.url()),
@@ -624,27 +628,26 @@ async fn readme_example_runs_outside_the_workspace() {
 #[tokio::test]
 async fn example_from_the_testing_page_passes_outside_the_workspace() {
     let for_tests = block_containing(TESTING, "[dev-dependencies]");
-    let shop = ExternalCrate::new("tests", "2024", |_| {
-        format!("[dependencies]\nlock-runtime = \"0.1\"\n\n{for_tests}\n")
-    });
+    let dependencies = format!("[dependencies]\nlock-runtime = \"0.1\"\n\n{for_tests}");
+    let shop = ExternalCrate::new("tests", "2024", &dependencies);
     shop.write(
         "tests/example.rs",
         &block_containing(TESTING, "start_paused"),
     );
-    shop.write("src/lib.rs", "");
+    // The reader's own code uses the dependency too.
+    shop.write("src/lib.rs", "pub use lock_runtime::LockError;");
     let output = shop.cargo("test").await;
     assert!(output.contains(ONE_TEST_PASSED), "{output}");
 }
 
 #[tokio::test]
 async fn renamed_lock_runtime_dependency_works_outside_the_workspace() {
+    let dependencies = r#"
+        [dependencies]
+        locks = { package = "lock-runtime", version = "0.1" }
+        tokio = { version = "1", features = ["macros", "rt-multi-thread"] }"#;
     for edition in ["2021", "2024"] {
-        let shop = ExternalCrate::new("renamed", edition, |dependencies| {
-            let renamed =
-                dependencies.replace("lock-runtime = {", r#"locks = { package = "lock-runtime","#);
-            assert_ne!(renamed, dependencies);
-            renamed
-        });
+        let shop = ExternalCrate::new("renamed", edition, dependencies);
         shop.write("src/main.rs", RENAMED);
         assert_eq!(
             shop.cargo("run").await,

@@ -2,7 +2,11 @@
 //!
 //! Each test names the events under which its recipe does not do the work exactly once. The files
 //! in `controls/` are negative controls: plausible recipes with a fault that the harness must find.
-#![allow(clippy::unused_async, reason = "the recipes await their dependencies")]
+#![allow(
+    clippy::unused_async,
+    clippy::unused_async_trait_impl,
+    reason = "the recipes await their dependencies"
+)]
 
 mod blocking;
 mod cache;

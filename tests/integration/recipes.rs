@@ -7,7 +7,7 @@ use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually};
 
-const TTL: std::time::Duration = std::time::Duration::from_secs(60);
+const TTL: std::time::Duration = std::time::Duration::from_mins(1);
 
 /// Starts a server and connects two managers, which behave like two processes.
 async fn two_processes() -> (RedisServer, LockManager, LockManager) {
@@ -55,7 +55,7 @@ mod wait_forever {
     async fn migration_waits_an_hour_for_the_holder() {
         let locks = LockManager::in_memory();
         let database = Database(0.into());
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         let guard = locks
             .lock("migrations", hour * 2)
             .acquire(OnDrop::Release)

@@ -40,7 +40,7 @@ impl Machine {
             symlink(program, machine.path_of(tool)).unwrap();
         }
         for program in
-            "apt-get node npm nutcracker pkg-config python3 redis-cli redis-server script timeout"
+            "apt-get npm nutcracker pkg-config python3 redis-cli redis-server script timeout"
                 .split(' ')
         {
             machine.stub(program, "");
@@ -48,6 +48,7 @@ impl Machine {
         machine.stub("cargo", CARGO);
         machine.stub("getconf", "echo 2");
         machine.stub("id", "echo 1000");
+        machine.stub("node", "echo v26.0.0");
         machine.stub("uname", "echo Linux");
         machine
     }
@@ -100,6 +101,8 @@ fn user_without_sudo_gets_one_command_that_installs_everything() {
          To install the missing packages, run this as root:\n    \
          apt-get update && apt-get install -y --no-install-recommends \
          redis-server pkg-config libssl-dev nodejs npm\n\
+         The Node test needs Node.js 26 or later, with npm. \
+         If your system's package is older, see https://nodejs.org/en/download.\n\
          Set REDIS_SERVER_BIN to use a server outside the PATH. \
          A bare 'cargo test' tests the two crates without one.\n"
     );
@@ -186,6 +189,27 @@ fn tests_of_a_missing_optional_program_are_left_out_and_named_last() {
         assert!(run.output.contains(&expected), "{}", run.output);
         assert_eq!(run.output.lines().last(), Some(LEFT_OUT));
         assert_eq!(run.status, status);
+    }
+}
+
+#[test]
+fn node_that_is_too_old_counts_as_missing() {
+    for (version, is_left_out) in [
+        ("v9.11.2", true),
+        ("v25.9.0", true),
+        ("v26.0.0", false),
+        ("v100.0.0", false),
+    ] {
+        let machine = machine_of_user(0);
+        machine.stub("node", &format!("echo {version}"));
+        let run = machine.run(r#""$0""#);
+        assert_eq!(run.errors.contains(LEFT_OUT), is_left_out, "{version}");
+        assert_eq!(run.errors.contains("Node.js 26"), is_left_out, "{version}");
+        assert!(!run.output.contains("called apt-get"), "{}", run.output);
+        assert_eq!(
+            machine.run(r#"CI=true "$0""#).status,
+            i32::from(is_left_out)
+        );
     }
 }
 

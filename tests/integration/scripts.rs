@@ -102,8 +102,11 @@ async fn scripts_acquire_extend_and_release_as_documented() {
         ["1", "2"],
         "the reply should list the keys of the other holder"
     );
-    assert!(run("exclusive_release", &["token", "0"]).is_empty());
-    assert!(server.keys("*").await.is_empty());
+    assert_eq!(
+        run("exclusive_release", &["token", "0"]),
+        [] as [std::string::String; 0]
+    );
+    assert_eq!(server.keys("*").await, [] as [std::string::String; 0]);
 
     assert_eq!(
         run("shared_acquire", &["one", "60000", "2", "0"]),
@@ -128,9 +131,15 @@ async fn scripts_acquire_extend_and_release_as_documented() {
         server.pttl("lock:b").await > 60_000,
         "an extended read lock is not shortened"
     );
-    assert!(run("shared_release", &["one", "0"]).is_empty());
-    assert!(run("shared_release", &["two", "0"]).is_empty());
-    assert!(server.keys("*").await.is_empty());
+    assert_eq!(
+        run("shared_release", &["one", "0"]),
+        [] as [std::string::String; 0]
+    );
+    assert_eq!(
+        run("shared_release", &["two", "0"]),
+        [] as [std::string::String; 0]
+    );
+    assert_eq!(server.keys("*").await, [] as [std::string::String; 0]);
 }
 
 /// Removing an orphaned reader from the sorted set leaves the key with that reader's long expiry.

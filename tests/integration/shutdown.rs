@@ -13,7 +13,7 @@ use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 // The files in `shutdown/` are the examples of the manual's `web-services.md`.
 include!("shutdown/signal.rs");
@@ -105,7 +105,7 @@ mod sigterm {
                 locks
                     .layer()
                     .finish_on_cancel()
-                    .give_up_after(Duration::from_secs(60)),
+                    .give_up_after(Duration::from_mins(1)),
             );
             axum::serve(listener, app)
                 .with_graceful_shutdown(terminated())
@@ -468,7 +468,7 @@ mod manager_shutdown {
                 .await
                 .expect("all guards should be dropped in time");
             assert_eq!(server.keys("lock:*").await, Vec::<String>::new());
-            assert!(locks.snapshot().held.is_empty());
+            assert_eq!(locks.snapshot().held, [] as [lock_runtime::HeldLock; 0]);
         }
     }
 

@@ -173,7 +173,7 @@ async fn lost_lease_rolls_back_the_transaction() {
         .unwrap()
         .take_away_at_poll("account:7", 2, call)
         .await;
-    assert!(matches!(lost, Err(AppError::Lock(error)) if error.kind() == LockErrorKind::Lost));
+    std::assert_matches!(lost, Err(AppError::Lock(error)) if error.kind() == LockErrorKind::Lost);
     assert_eq!(balance(&other, 7).unwrap(), 100);
     locks.scope(deposit(&pool, 7, 5)).await.unwrap();
     assert_eq!(balance(&other, 7).unwrap(), 105);

@@ -23,8 +23,7 @@ fn an_error_leaves_the_item_unchanged() {
         let expanded = expanded(args, item);
         let item = item
             .parse::<TokenStream>()
-            .map(|item| item.to_string())
-            .unwrap_or_default();
+            .map_or_default(|item| item.to_string());
         let (_, errors) = expanded.split_once(&item).unwrap_or_default();
         assert!(errors.contains("compile_error"), "{expanded}");
     }
@@ -661,7 +660,7 @@ fn macro_generated_function_may_diverge() {
         quote!(key = "o", ttl = "30s"),
         &quote!(async fn f() -> #never { loop {} }),
     );
-    assert!(code.to_string().contains("Infallible"), "{code}");
+    assert!(code.to_string().contains("(! ,)"), "{code}");
 }
 
 /// Guarantee 6: the attribute adds no warning to a function whose output may be a future.

@@ -79,8 +79,7 @@ fn the_output_of_a_boxed_future_is_in_its_type() {
     ] {
         let found = |ty: TokenStream| {
             let ty = syn::parse2(ty).ok().as_ref().and_then(output_of);
-            ty.map(|ty: Type| ty.to_token_stream().to_string())
-                .unwrap_or_default()
+            ty.map_or_default(|ty: Type| ty.to_token_stream().to_string())
         };
         let tokens: TokenStream = ty.parse().unwrap_or_default();
         assert_eq!(found(tokens.clone()), output, "{ty}");

@@ -217,12 +217,12 @@ fn non_identifier_characters_are_rejected() {
 #[test]
 fn length_and_depth_are_limited() {
     let deep = |levels: usize| format!("{}a{}", "a[".repeat(levels), "]".repeat(levels));
-    assert!(error(&deep(16)).is_empty());
+    assert_eq!(error(&deep(16)), "");
     assert!(error(&deep(17)).contains("nested too deeply"));
     assert!(error(&deep(300)).contains("nested too deeply"));
     let wide = format!("a.b({})", "1, ".repeat(20));
     assert!(error(&wide).is_empty(), "only what is nested is deep");
-    assert!(error(&"a".repeat(1024)).is_empty());
+    assert_eq!(error(&"a".repeat(1024)), "");
     assert!(error(&"a".repeat(1025)).contains("longer than 1024 bytes"));
     assert!(error(&"a[".repeat(100_000)).contains("longer than 1024 bytes"));
 }

@@ -69,8 +69,7 @@ fn braces_are_literal_and_remembered() {
     assert_eq!(read("{<a>}:<b>"), "{«a»}:«b»");
     let braced = |key| {
         Template::parse(key, false, Span::call_site(), &|_| Span::call_site())
-            .map(|template| template.braced)
-            .unwrap_or_default()
+            .map_or_default(|template| template.braced)
     };
     assert_eq!(braced("{orders}:<id>/{ x }"), ["orders", " x "]);
     assert_eq!(braced("{order:<id>}"), [""; 0]);
@@ -154,12 +153,12 @@ fn two_placeholders_need_a_separator_that_no_value_contains() {
     }
     assert!(errors("<a>-<b>")[0].contains("`-` can occur in a value"));
     assert_eq!(errors("<a>-<b>-<c>").len(), 2);
-    assert!(errors("a-<b>-c").is_empty());
+    assert_eq!(errors("a-<b>-c"), [] as [std::string::String; 0]);
 }
 
 #[test]
 fn a_key_too_long_for_the_runtime_is_rejected() {
-    assert!(errors(&"x".repeat(1024)).is_empty());
+    assert_eq!(errors(&"x".repeat(1024)), [] as [std::string::String; 0]);
     assert!(errors(&"x".repeat(1025))[0].contains("longer than 1024 bytes"));
     assert!(errors(&format!("<'{}'>", "x".repeat(1025)))[0].contains("longer than 1024 bytes"));
     assert!(errors(&format!("{}<id>", "x".repeat(1024)))[0].contains("longer than 1024 bytes"));

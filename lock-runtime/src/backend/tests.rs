@@ -24,7 +24,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 impl LockTarget {
     pub(crate) fn exclusive(key: &str, token: &str, ttl: Duration) -> Self {
         Self {
-            keys: OneOrMany::from_buf([key.into()]),
+            keys: OneOrMany::from([key.into()]),
             token: token.into(),
             ttl,
             mode: Mode::Exclusive,

@@ -1,5 +1,7 @@
 //! A command that is ready to be written.
 
+use core::fmt::NumBuffer;
+
 use redis::Cmd;
 
 pub(crate) const LINE_BREAKS: [char; 2] = ['\r', '\n'];
@@ -25,7 +27,7 @@ impl Encoded<'_> {
                     write_word(out, word);
                 }
                 if let Some(number) = number {
-                    write_word(out, itoa::Buffer::new().format(*number));
+                    write_word(out, number.format_into(&mut NumBuffer::new()));
                 }
             }
         }
@@ -62,7 +64,7 @@ pub(crate) fn has_line_break(argument: &str) -> bool {
 
 fn write_word(out: &mut Vec<u8>, word: &str) {
     out.push(b'$');
-    out.extend_from_slice(itoa::Buffer::new().format(word.len()).as_bytes());
+    out.extend_from_slice(word.len().format_into(&mut NumBuffer::new()).as_bytes());
     out.extend_from_slice(b"\r\n");
     out.extend_from_slice(word.as_bytes());
     out.extend_from_slice(b"\r\n");

@@ -169,7 +169,7 @@ pub(crate) async fn willing_server() -> ConnectionAddr {
 /// dropped.
 pub(crate) fn hold_clock() -> mpsc::Sender<()> {
     let (held, end) = mpsc::channel();
-    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_secs(60)));
+    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_mins(1)));
     held
 }
 

@@ -1,5 +1,6 @@
 //! The span of a call, from its first request to the end of its body.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -91,22 +92,18 @@ impl CallSpan {
 
     /// Runs `work` inside the span. A panic in `work` propagates.
     pub(crate) fn within<T>(&self, work: impl FnOnce() -> T) -> T {
-        struct ExitSpan<'a>(&'a Span, Option<tracing::span::Entered<'a>>);
-        impl Drop for ExitSpan<'_> {
-            fn drop(&mut self) {
-                guarded(|| match self.1.take() {
+        let _exit = self.usable().map(|OpenSpan { span, .. }| {
+            DropGuard::new(try_guarded(|| span.enter()), move |entered| {
+                guarded(|| match entered {
                     Some(entered) => drop(entered),
                     // A subscriber layer panicked in `enter`, after the layers below it had entered
                     // the span.
                     None => {
-                        self.0.with_subscriber(|(id, dispatch)| dispatch.exit(id));
+                        span.with_subscriber(|(id, dispatch)| dispatch.exit(id));
                     }
                 });
-            }
-        }
-        let _exit = self
-            .usable()
-            .map(|open| ExitSpan(&open.span, try_guarded(|| open.span.enter())));
+            })
+        });
         work()
     }
 }

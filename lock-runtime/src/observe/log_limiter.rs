@@ -10,7 +10,7 @@ use crate::types::call_site::SiteId;
 use crate::util::mutex::lock;
 
 /// The minimum time between two log events for the same outcome and call site.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The last log event for each call site and outcome. The size is bounded, because a program has a
 /// fixed number of both.

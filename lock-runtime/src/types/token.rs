@@ -232,7 +232,7 @@ mod tests {
         ] {
             let token = Token::of(Uuid::nil(), owner, tag);
             let another = token.another().unwrap();
-            let at = owner.map_or(0, |owner| owner.len() + 1);
+            let at = owner.map_or_default(|owner| owner.len() + 1);
             let without =
                 |token: &Token| [&token.as_str()[..at], &token.as_str()[at + 36..]].concat();
             assert_eq!(without(&another), without(&token));

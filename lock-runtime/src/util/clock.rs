@@ -109,10 +109,10 @@ fn boot_time() -> Option<Duration> {
     use rustix::time::{ClockId, clock_gettime};
 
     // On Apple systems, `CLOCK_MONOTONIC` includes suspend, and `Instant` uses a different clock.
-    #[cfg(target_vendor = "apple")]
-    let clock = ClockId::Monotonic;
-    #[cfg(not(target_vendor = "apple"))]
-    let clock = ClockId::Boottime;
+    let clock = cfg_select! {
+        target_vendor = "apple" => ClockId::Monotonic,
+        _ => ClockId::Boottime,
+    };
     let now = clock_gettime(clock);
     let now = Duration::new(
         u64::try_from(now.tv_sec).ok()?,

@@ -10,4 +10,4 @@ use std::collections::HashMap;
 pub(crate) type LiveMap<K, V> = HashMap<K, V, foldhash::quality::RandomState>;
 
 /// A list that does not allocate in the common case of one element.
-pub(crate) type OneOrMany<T> = smallvec::SmallVec<[T; 1]>;
+pub(crate) type OneOrMany<T> = smallvec::SmallVec<T, 1>;

@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::task::Poll;
 
 use tokio::runtime::Handle;
@@ -23,17 +24,9 @@ thread_local! {
 /// never suspends by itself would yield while it holds its lock, only because other futures of its
 /// task have used that budget up. Nested bodies share one budget, so a loop still yields.
 pub(crate) fn with_separate_budget<T>(poll: impl FnOnce() -> T) -> T {
-    struct End;
-
-    impl Drop for End {
-        fn drop(&mut self) {
-            REMAINING.set(None);
-        }
-    }
-
     let _end = REMAINING.get().is_none().then(|| {
         REMAINING.set(Some(SEPARATE_BUDGET));
-        End
+        DropGuard::new((), |()| REMAINING.set(None))
     });
     poll()
 }

@@ -232,14 +232,12 @@ impl Count {
 
     fn add(&self, process: u32) {
         let add = |count| Some((u64::from(process) << 32) + share_of(process, count) + 1);
-        #[allow(deprecated, reason = "Rust 1.89 has no `try_update`")]
-        self.0.fetch_update(SeqCst, SeqCst, add).ok();
+        self.0.try_update(SeqCst, SeqCst, add).ok();
     }
 
     fn remove(&self, process: u32) {
         let remove = |count| (share_of(process, count) > 0).then(|| count - 1);
-        #[allow(deprecated, reason = "Rust 1.89 has no `try_update`")]
-        self.0.fetch_update(SeqCst, SeqCst, remove).ok();
+        self.0.try_update(SeqCst, SeqCst, remove).ok();
     }
 
     fn any(&self, process: u32) -> bool {

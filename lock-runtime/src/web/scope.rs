@@ -36,7 +36,7 @@ impl LockManager {
     /// }
     ///
     /// let locks = LockManager::in_memory();
-    /// let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_secs(60));
+    /// let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_mins(1));
     /// let service = routes().layer(layer);
     /// # drop(service);
     /// # }

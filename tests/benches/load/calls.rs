@@ -16,8 +16,8 @@ const ROUNDS: usize = 100;
 /// The number of initial rounds that are excluded from the time and memory growth measurements. The
 /// allocator's memory use is stable after them.
 const WARM_UP_ROUNDS: usize = 40;
-const TTL: Duration = Duration::from_secs(60);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 pub(crate) fn run(bench: &Bench) -> Vec<Row> {
     // `--quick` reduces the number of calls but not the number of rounds, because memory use would

@@ -15,7 +15,7 @@ use crate::{baseline, calls, leases, procfs, waiters};
 /// The command-line flag that makes this executable run as a child process.
 pub(crate) const CHILD: &str = "--child";
 /// The time limit for a child process. It is longer than any load takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(1_800);
+const PATIENCE: Duration = Duration::from_mins(30);
 /// The last line that a child prints.
 const DONE: &str = "done";
 

@@ -16,7 +16,7 @@ const SECONDS: usize = 120;
 /// The number of tasks that acquire the leases.
 const TASKS: usize = 64;
 const TTL: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 pub(crate) fn run(bench: &Bench) -> Vec<Row> {
     let leases = bench.scaled(LEASES);

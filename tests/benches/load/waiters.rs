@@ -20,7 +20,7 @@ const WARM_UP_ROUNDS: usize = 40;
 /// How long the CPU use of idle waiters is measured.
 const IDLE: Duration = Duration::from_secs(5);
 const TTL: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_mins(10);
 
 pub(crate) fn run(bench: &Bench) -> Vec<Row> {
     let [waiters, rounds, warm] =

@@ -145,8 +145,7 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
                 mean(entrant).spread(1),
                 entrant.sample(|turn| turn.course.waits.median()).spread(1),
                 p99(entrant).spread(1),
-                best.map(|best| format!("{:.3}", p99(entrant).median() / best))
-                    .unwrap_or_default(),
+                best.map_or_default(|best| format!("{:.3}", p99(entrant).median() / best)),
                 entrant.sample(|turn| turn.course.wall).spread(2),
                 over_the_least(entrant).spread(2),
                 format!("{commands:.2}"),

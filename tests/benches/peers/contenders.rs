@@ -85,7 +85,7 @@ impl Place {
         let servers = self
             .url
             .split_once("://")
-            .map_or("", |(_, servers)| servers);
+            .map_or_default(|(_, servers)| servers);
         servers
             .split(',')
             .map(|server| format!("redis://{server}"))
@@ -388,8 +388,8 @@ pub(crate) type TunedRslock = crate::tuned::Tuned<Rslock, 5>;
 impl Contender for Rslock {
     const NAME: &'static str = "rslock 0.10";
 
-    async fn connect(at: &Place) -> Outcome<Self> {
-        Ok(Self(rslock::LockManager::new(at.servers())))
+    fn connect(at: &Place) -> impl Future<Output = Outcome<Self>> {
+        std::future::ready(Ok(Self(rslock::LockManager::new(at.servers()))))
     }
 
     async fn cycle(&mut self, key: &Key) -> Outcome<()> {

@@ -56,7 +56,7 @@ impl Work {
 }
 
 /// A wait longer than this counts as a failure.
-const HOPELESS: Duration = Duration::from_secs(60);
+const HOPELESS: Duration = Duration::from_mins(1);
 
 /// When a task stops.
 #[derive(Debug, Clone, Copy)]

@@ -273,7 +273,7 @@ async fn prepare(options: Options) -> Bench {
         url: server.url(),
         release,
     };
-    let processors = std::thread::available_parallelism().map_or(0, usize::from);
+    let processors = std::thread::available_parallelism().map_or_default(usize::from);
     println!(
         "{}, {processors} CPUs, on one machine. Cells show the median (minimum–maximum) of all rounds.\n",
         tests::server::version()

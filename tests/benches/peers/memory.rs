@@ -23,7 +23,7 @@ const KEYS: usize = 1_000_000;
 /// The allocator's memory use is stable after this many keys.
 const WARM_UP: usize = 50_000;
 const TASKS: usize = 64;
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_mins(10);
 
 /// Locks the keys and prints the memory growth. This runs in a child process, because memory freed
 /// by earlier benchmark sections could hide growth.

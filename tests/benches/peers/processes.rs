@@ -23,7 +23,7 @@ const HOLDS: usize = 20;
 /// The duration of the run that counts commands and each process's acquisitions.
 const WINDOW: Duration = Duration::from_secs(2);
 /// The timeout for a child process, which is far longer than any contender needs.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// Several processes with the same workload.
 #[derive(Clone, Copy)]

@@ -41,7 +41,7 @@ pub(crate) async fn child(part: Part) {
     loop {
         let wanted = locks
             .lock("order:1", ttl)
-            .wait(Duration::from_secs(60))
+            .wait(Duration::from_mins(1))
             .acquire(OnDrop::Release);
         let guard = wanted.await.expect("the lock is acquired in time");
         // Read the clock before `remaining()`, so that a process pause between the two reads makes

@@ -35,7 +35,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const LONGEST_START: Duration = LONGEST_CONNECT.saturating_mul(3);
 /// The time limit for a child to exit. It must finish calls that have only just started, and then
 /// shut down its manager.
-const LONGEST_EXIT: Duration = Duration::from_secs(60);
+const LONGEST_EXIT: Duration = Duration::from_mins(1);
 /// The time limit for a child to acquire its next lock, and for its calls to recover from a fault.
 /// It is generous because a failover can be slow on a busy machine.
 pub(crate) const LONGEST_OUTAGE: Duration = PATIENCE.saturating_mul(3);

@@ -27,7 +27,7 @@ use crate::workload::{self, Body};
 
 /// A ttl long enough that no lease expires while the injected bugs are checked, even on a busy
 /// machine.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const OWNER: &str = "planted:";
 
 /// Runs the negative controls, and returns a summary line that lists the detected bugs. Nothing
@@ -185,8 +185,9 @@ fn histories(detected: &mut DetectedBugs) {
     for (token, fence) in [("first", 2), ("second", 1)] {
         drop(history.enter("lock:k:0", deadline, token, Some(fence)));
     }
-    assert!(
-        matches!(history.violations()[..], [Violation::Fence { .. }]),
+    std::assert_matches!(
+        history.violations()[..],
+        [Violation::Fence { .. }],
         "a decreasing fencing token was not detected"
     );
     detected.0.push("decreasing fencing token");
@@ -202,8 +203,9 @@ fn histories(detected: &mut DetectedBugs) {
         )
     };
     drop(["first", "second", "third"].map(enter));
-    assert!(
-        matches!(history.violations()[..], [Violation::TooManyHolders { .. }]),
+    std::assert_matches!(
+        history.violations()[..],
+        [Violation::TooManyHolders { .. }],
         "three holders of two permits were not detected"
     );
     detected.0.push("more holders than permits");
@@ -213,8 +215,9 @@ fn histories(detected: &mut DetectedBugs) {
     let first = history.enter("lock:k:0", called, "first", None);
     first.require_full_lease(called, TTL);
     let _second = history.enter("lock:k:0", deadline, "second", None);
-    assert!(
-        matches!(history.violations()[..], [Violation::ShortLease { .. }]),
+    std::assert_matches!(
+        history.violations()[..],
+        [Violation::ShortLease { .. }],
         "a short lease was not detected"
     );
     detected.0.push("lease shorter than its ttl");

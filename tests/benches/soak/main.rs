@@ -71,7 +71,7 @@ mod workload;
 
 const CHILDREN: usize = 4;
 /// A run of this length must contain every kind of fault. That takes less than half as long.
-const COMPLETE_RUN: Duration = Duration::from_secs(600);
+const COMPLETE_RUN: Duration = Duration::from_mins(10);
 
 /// The size of the workload.
 #[derive(Clone, Copy)]

@@ -14,7 +14,7 @@ use crate::topology::Topology;
 use crate::workload;
 
 /// A ttl longer than any failover takes, so that the holder's lease is still valid afterwards.
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// How often a task acquires another lock.
 const ACQUIRE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the rival retries.

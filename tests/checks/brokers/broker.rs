@@ -57,7 +57,7 @@ impl Kafka {
     }
 
     pub fn hang(&self) {
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         self.cluster.broker_round_trip_time(1, hour).unwrap();
     }
 }

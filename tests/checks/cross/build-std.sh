@@ -19,7 +19,7 @@ mkdir -p "$lib/self-contained"
 cargo init --quiet --lib --vcs none --name empty
 export RUSTC_BOOTSTRAP=1 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_TARGET_DIR=target
 cargo build --quiet -Zbuild-std=std,panic_unwind,test --target "$target"
-cp "target/$target/debug/deps/"*.{rlib,rmeta} "$lib"
+cp "target/$target/debug/build/"*/*/out/*.{rlib,rmeta} "$lib"
 rm "$lib"/libempty*
 
 # Cargo does not build the start-up files or the unwinder.

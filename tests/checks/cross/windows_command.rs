@@ -83,7 +83,7 @@ impl Run {
     async fn assert_worker_replies(&mut self) {
         self.worker.write_u8(0).await.unwrap();
         let reply = timeout(PATIENCE, self.worker.read_u8()).await;
-        assert!(matches!(reply, Ok(Ok(0))), "the worker has ended");
+        std::assert_matches!(reply, Ok(Ok(0)), "the worker has ended");
     }
 
     /// Looks for the worker's Linux process, because Wine can keep the socket of a killed process

@@ -66,8 +66,7 @@ async fn ls_reports_a_long_scan_on_a_terminal() {
     let ls = tests::process::Process::spawn_interactive(&mut command).unwrap();
     assert!(ls.wait(PATIENCE * 6).await.success());
     let lines = ls.lines();
-    assert!(
-        matches!(&lines[..], [first, _] if first.contains("still scanning")),
+    std::assert_matches!(&lines[..], [first, _] if first.contains("still scanning"),
         "{lines:?}"
     );
 }

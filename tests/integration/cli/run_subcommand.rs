@@ -190,7 +190,7 @@ async fn sigint_is_forwarded_only_without_a_terminal() {
     // A forwarded SIGINT gives 137. The two signals can be handled in either order, and
     // `redis-lock` exits with 130 if SIGINT is the later one.
     let status = status_of(&script("kill -KILL $PPID", "kill -TERM $PPID;"), true).await;
-    assert!(matches!(status, Some(9 | 130)), "{status:?}");
+    std::assert_matches!(status, Some(9 | 130), "{status:?}");
 }
 
 /// After forwarding SIGUSR1, `redis-lock run` must not become the parent of the job's orphaned

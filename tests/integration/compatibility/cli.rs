@@ -132,7 +132,7 @@ async fn hold_at_least_retains_the_lock_after_any_outcome() {
 async fn json_output_keeps_the_names_of_the_kinds() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let lock = |key| locks.lock(key, Duration::from_secs(600));
+    let lock = |key| locks.lock(key, Duration::from_mins(10));
     let _guards = [
         lock("exclusive").acquire(OnDrop::Release).await.unwrap(),
         lock("shared")

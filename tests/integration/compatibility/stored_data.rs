@@ -11,7 +11,7 @@ use tests::{PATIENCE, eventually};
 const KEY: &str = "lock:order:1";
 const QUEUE: &str = "queue:{lock:order:1}";
 /// No test lasts this long, so none can pass because a key has expired.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const TTL_MS: &str = "600000";
 /// The start of the year 2100, in milliseconds.
 const FUTURE: &str = "4102444800000";

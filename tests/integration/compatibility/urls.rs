@@ -23,7 +23,7 @@ async fn try_url(
         .await
         .map_err(|error| error.to_string())?;
     let guard = locks
-        .lock("order:1", Duration::from_secs(60))
+        .lock("order:1", Duration::from_mins(1))
         .acquire(OnDrop::Release)
         .await
         .unwrap();

@@ -68,7 +68,10 @@ async fn request_that_waits_for_its_first_lock_is_dropped() {
     let in_handler = Arc::clone(&shop);
     let waiter = async move { in_handler.reserve_stock().await };
     assert!(is_dropped(&locks, waiter.boxed()));
-    assert!(locks.snapshot().waiting.is_empty());
+    assert_eq!(
+        locks.snapshot().waiting,
+        [] as [lock_runtime::WaitingCall; 0]
+    );
     held.release().await;
     locks.shutdown(PATIENCE).await.unwrap();
     assert_eq!(shop.totals(), (0, 0));

@@ -149,7 +149,7 @@ impl Client {
                 Err(error) => panic!("{error:?}"),
             },
         };
-        assert!(matches!(status, 200 | 409), "{status}");
+        std::assert_matches!(status, 200 | 409, "{status}");
         status == 200
     }
 

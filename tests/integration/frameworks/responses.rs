@@ -9,7 +9,7 @@ use lock_runtime::OnDrop;
 
 use super::*;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 /// Checks that `/{route}/7` succeeds while its lock is free. Returns the responses for a busy lock,
 /// an unavailable backend and a usage error.

@@ -123,7 +123,7 @@ async fn process_helper_pauses_resumes_and_kills_a_child() {
         .arg(&file);
     let process = Process::spawn_reading(&mut command).expect("failed to start sh");
     process.wait_for_line("ready").await;
-    let ticks = || fs::read_to_string(&file).map_or(0, |text| text.lines().count());
+    let ticks = || fs::read_to_string(&file).map_or_default(|text| text.lines().count());
     eventually("the process writes ticks", SOON, async || ticks() > 2).await;
     process.pause();
     // Pausing is idempotent.

@@ -423,8 +423,9 @@ fn checker_detects_an_overlap_caused_by_a_lease_shorter_than_the_ttl() {
 
     let history = history_of_a_short_lease(Some(960), 2_220, 1_901);
     let violations = history.violations();
-    assert!(
-        matches!(violations[..], [Violation::ShortLease { .. }]),
+    std::assert_matches!(
+        violations[..],
+        [Violation::ShortLease { .. }],
         "{violations:?}"
     );
     assert_eq!(

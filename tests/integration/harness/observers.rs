@@ -39,7 +39,7 @@ async fn monitor_records_exactly_the_executed_commands() {
     assert!(seen[0].client.starts_with("127.0.0.1:") && seen[0].client == seen[2].client);
     assert_eq!(monitor.wire().await.len(), 3);
     assert_eq!(monitor.take().len(), 4);
-    assert!(monitor.settled().await.is_empty());
+    assert_eq!(monitor.settled().await, [] as [tests::monitor::Executed; 0]);
 }
 
 #[tokio::test]

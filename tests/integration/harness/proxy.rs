@@ -35,7 +35,7 @@ async fn proxy_forwards_and_records_commands_and_counts_bytes() {
     );
     assert!(commands[0].is("SET") && commands[0].is("*") && !commands[0].is("GET"));
     assert_eq!(proxy.take_commands(), commands);
-    assert!(proxy.commands().is_empty());
+    assert_eq!(proxy.commands(), [] as [tests::proxy::Command; 0]);
     assert_eq!(
         proxy.bytes_from_clients() - sent,
         "*3\r\n$3\r\nset\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n".len() as u64

@@ -103,7 +103,11 @@ async fn start() -> ReadmeService {
     let attributes = workspace().join("tests/attribute/attributes");
     let more = format!("{more}\nattributes.path = '{}'", attributes.display());
     // The other tests compile the recipes in edition 2024.
-    let shop = ExternalCrate::new("service", "2021", |dependencies| dependencies + &more);
+    let shop = ExternalCrate::new(
+        "service",
+        "2021",
+        &(block_containing("README.md", "axum = ") + "\n" + &more),
+    );
     for file in ["callers.rs", "shop.rs"] {
         shop.write(
             &format!("src/{file}"),

@@ -15,7 +15,7 @@ const INVALID_CARD: &str = "invalid";
 /// Longer than the ttl, so that the next request runs beside a stale holder.
 const STALL: Duration = Duration::from_secs(100);
 const RETRY_DELAY: Duration = Duration::from_secs(40);
-const KEY_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+const KEY_LIFETIME: Duration = Duration::from_hours(24);
 
 /// What happens to one request to the gateway.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -29,7 +29,7 @@ const URL: &str = "RECIPE_URL";
 const STEP: Duration = Duration::from_millis(10);
 const OUTAGE: Duration = Duration::from_secs(5);
 /// Longer than every ttl, timeout and `max_hold` in the recipes.
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// What happens to the first run of the work.
 #[derive(Clone, Copy, Debug, PartialEq)]

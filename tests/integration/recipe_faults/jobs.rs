@@ -53,7 +53,7 @@ mod at_most_once {
     async fn hosts_on_one_schedule_run_the_job_once_in_each_period() {
         let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
         prepare(folder.path(), Event::Duplicate);
-        let (midnight, minute) = (Instant::now(), Duration::from_secs(60));
+        let (midnight, minute) = (Instant::now(), Duration::from_mins(1));
         let host = async |start: u32, clock_skew: u32| {
             sleep(minute * start).await;
             for hour in 1..=4 {
@@ -70,7 +70,7 @@ mod at_most_once {
         /// Takes longer than the report's key is retained, on the one host that runs it.
         #[redis_lock(key = "job:cleanup", ttl = "1h", hold_at_least = "5m", or_else = skip)]
         async fn slow_job() -> anyhow::Result<()> {
-            sleep(Duration::from_secs(20 * 60)).await;
+            sleep(Duration::from_mins(20)).await;
             Ok(())
         }
 
@@ -82,7 +82,7 @@ mod at_most_once {
         };
         for _ in 0..10 {
             tokio::join!(locks.scope(host()), locks.scope(host()));
-            sleep(Duration::from_secs(24 * 3600)).await;
+            sleep(Duration::from_hours(24)).await;
         }
         assert_eq!(ledger().count("finished"), 10);
     }
@@ -219,7 +219,7 @@ mod leader {
         let (locks, node, hour) = (
             LockManager::in_memory(),
             Node::default(),
-            Duration::from_secs(3600),
+            Duration::from_hours(1),
         );
         locks
             .faults()

@@ -19,7 +19,7 @@ include!("../recipes/message_loop.rs");
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const BACKLOG: usize = 200;
 /// Noticing a loss takes up to four round trips, and a message takes at least one. The rest is a
 /// margin.

@@ -45,7 +45,7 @@ fn invoice_is_sent_once_within_the_stated_limits() {
 async fn hung_work_is_reported_and_not_retried() {
     let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
     prepare(folder.path(), Hang);
-    let call = timeout(Duration::from_secs(60), locks.scope(send_with_retries(7)));
+    let call = timeout(Duration::from_mins(1), locks.scope(send_with_retries(7)));
     call.await.expect("the call hangs").unwrap_err();
     assert_eq!(ledger().count("started"), 1);
 }
@@ -72,7 +72,7 @@ async fn nested_error_is_retryable_only_if_the_body_has_no_lock() {
     locks
         .faults()
         .unwrap()
-        .give_to("invoice:7", "another", Duration::from_secs(3600));
+        .give_to("invoice:7", "another", Duration::from_hours(1));
     let is_retryable = async |call| {
         let result: anyhow::Result<()> = locks.scope(call).await;
         result

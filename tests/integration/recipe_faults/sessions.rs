@@ -10,7 +10,7 @@ const KEY: &str = "session:7";
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(30);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(45);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The client's end of a connection, which closes when the session ends.
 type Client = mpsc::Sender<()>;

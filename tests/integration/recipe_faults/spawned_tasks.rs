@@ -1,6 +1,5 @@
 //! The advice for a handler whose work continues in a spawned task.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use tokio::{sync::mpsc, time::sleep};
 use tower::ServiceExt as _;
 
 const TTL: Duration = Duration::from_secs(30);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The number of updates of each order.
 type Orders = Arc<[AtomicU32; 20]>;
@@ -72,7 +71,7 @@ async fn task_that_feeds_a_stream_loses_no_update_if_the_client_leaves() {
         let guard = lock_order(id).await?;
         let (sender, mut receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            sender.send(Ok::<_, Infallible>("started")).await.ok();
+            sender.send(Ok::<_, !>("started")).await.ok();
             update(&orders[id]).await;
             guard.release().await
         });

@@ -4,5 +4,5 @@ use tokio::time::timeout;
 
 #[redis_lock(key = "job:nightly-report", ttl = "10m", hold_at_least = "5m", or_else = skip)]
 async fn nightly_report() -> anyhow::Result<()> {
-    timeout(Duration::from_secs(5 * 60), build_report()).await?
+    timeout(Duration::from_mins(5), build_report()).await?
 }

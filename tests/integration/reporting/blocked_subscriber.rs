@@ -18,7 +18,7 @@ use tracing::Level;
 use super::logger::{self, outcome};
 
 const SHORT_TTL: Duration = Duration::from_millis(1500);
-const LONG_TTL: Duration = Duration::from_secs(60);
+const LONG_TTL: Duration = Duration::from_mins(1);
 /// By then, a lease with [`SHORT_TTL`] would have expired if `still_held` had stopped its renewal.
 const LONG_HOLD: Duration = Duration::from_secs(18);
 

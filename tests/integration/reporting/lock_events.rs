@@ -112,7 +112,7 @@ async fn acquisitions_are_reported_by_outcome() {
     let (events, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
     let held = locks
-        .lock("order:7", Duration::from_secs(60))
+        .lock("order:7", Duration::from_mins(1))
         .wait(Duration::ZERO)
         .acquire(OnDrop::Release)
         .await

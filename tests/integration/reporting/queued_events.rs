@@ -19,7 +19,7 @@ use tracing::Level;
 use super::logger::{self, outcome};
 use super::wait_until_losses_are_queued;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The longest wait of the exit, or of a thread that ends.
 const EXIT_LIMIT: Duration = Duration::from_millis(500);
 /// More than the exit waits after a lost lease, and less than [`EXIT_LIMIT`].

@@ -168,7 +168,7 @@ async fn chosen_prefix_is_logged_once_and_keeps_its_key() {
     let shop = with_prefix("shop:");
     for _ in 0..2 {
         assert_eq!(configured(&shop, "7").await.unwrap(), "shop:shop:order:7");
-        tokio::time::sleep(Duration::from_secs(3600)).await;
+        tokio::time::sleep(Duration::from_hours(1)).await;
     }
     let [warning] = &warnings(&events)[..] else {
         panic!("{:?}", events.events());

@@ -22,7 +22,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
     let (events, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
     let held = locks
-        .lock("order:7", Duration::from_secs(60))
+        .lock("order:7", Duration::from_mins(1))
         .acquire(OnDrop::Release)
         .await
         .unwrap();
@@ -57,7 +57,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
 
     // A call that never acquires the lock also has a span.
     let _held = locks
-        .lock("order:8", Duration::from_secs(60))
+        .lock("order:8", Duration::from_mins(1))
         .acquire(OnDrop::Release)
         .await
         .unwrap();
@@ -92,7 +92,7 @@ async fn span_records_the_token_stored_in_redis() {
     for is_dropped in [false, true] {
         let (events, _installed) = Recorder::install();
         let held = locks
-            .lock("order:7", Duration::from_secs(60))
+            .lock("order:7", Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await
             .unwrap();

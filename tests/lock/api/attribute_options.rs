@@ -10,7 +10,7 @@ use tests::{PATIENCE, eventually};
 
 use crate::support::{Backend, backends, two_processes};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Covers guarantee 5 (bounded time and memory).
 mod retention_longer_than_the_ttl {
@@ -285,12 +285,9 @@ mod conditional_locking {
     #[tokio::test]
     async fn key_and_manager_are_not_evaluated_when_the_if_option_is_false() {
         let server = RedisServer::start().await;
-        assert!(
-            Service { locks: None }
-                .pay(None, &server)
-                .await
-                .unwrap()
-                .is_empty()
+        assert_eq!(
+            Service { locks: None }.pay(None, &server).await.unwrap(),
+            [] as [std::string::String; 0]
         );
     }
 }
@@ -379,7 +376,7 @@ mod waiting_for_finished_work {
         Ok(())
     }
 
-    const DAY: Duration = Duration::from_secs(86_400);
+    const DAY: Duration = Duration::from_hours(24);
 
     #[tokio::test]
     async fn call_does_not_wait_for_a_key_retained_by_hold_after_ok() {

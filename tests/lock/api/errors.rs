@@ -14,7 +14,7 @@ use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Returns a manager whose lock `order:7` has another holder.
 async fn manager_with_held_lock() -> LockManager {

@@ -9,7 +9,7 @@ use tests::managers::both;
 
 use crate::support::two_processes;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 mod both_retention_options {
     use anyhow::anyhow;

@@ -17,7 +17,7 @@ use tests::quorum::QuorumSet;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 async fn inspect_held(locks: &LockManager, key: &str) -> StoredLock {
     locks
@@ -580,7 +580,7 @@ mod snapshot {
             );
             let positions: Vec<_> = now.waiting.iter().map(|call| call.ahead).collect();
             assert_eq!(positions, [0, 1, 2]);
-            assert!(now.releasing.is_empty());
+            assert_eq!(now.releasing, [] as [lock_runtime::HeldLock; 0]);
             assert_eq!(now.to_string().lines().count(), 5);
             waiters.drain(..).for_each(|waiter| waiter.abort());
             drop((held, other));
@@ -648,7 +648,10 @@ mod snapshot {
         );
         server.resume();
         locks.shutdown(PATIENCE).await.unwrap();
-        assert!(locks.snapshot().releasing.is_empty());
+        assert_eq!(
+            locks.snapshot().releasing,
+            [] as [lock_runtime::HeldLock; 0]
+        );
     }
 }
 

@@ -9,7 +9,7 @@ use tests::monitor::Monitor;
 use tests::poll::poll_once;
 use tests::server::RedisServer;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// `Duration::MAX` means "no limit", and so does any duration that would overflow the clock
 /// (guarantee 5).

@@ -255,7 +255,7 @@ async fn nested_call_with_finish_stops_if_its_caller_has_on_lost_cancel() {
     let mut call = pin!(locks.scope(checkout(gateway.clone())));
     assert!(poll_once(call.as_mut()).is_pending());
     assert!(locks.faults().unwrap().take_away("order:1"));
-    assert!(matches!(call.await, Err(Error::Lock(_))));
+    std::assert_matches!(call.await, Err(Error::Lock(_)));
     gateway.accept();
     locks.shutdown(PATIENCE).await.unwrap();
     assert_eq!(gateway.completed(), 0);
@@ -543,7 +543,7 @@ async fn nested_call_with_hold_keeps_its_callers_key_and_blocks_a_retry() {
     for backend in backends().await {
         let locks = &backend.locks;
         let outcome = locks.scope(retries(Gateway::new())).await;
-        assert!(matches!(outcome, Err(Error::Lock(it)) if it.kind() == LockErrorKind::Reentrant));
+        std::assert_matches!(outcome, Err(Error::Lock(it)) if it.kind() == LockErrorKind::Reentrant);
         locks.shutdown(PATIENCE).await.unwrap();
         assert!(is_held(locks, "order:1").await);
     }
@@ -600,6 +600,6 @@ async fn release_and_on_lost_cancel_do_not_warn_about_cancellation() {
     let call = locks.scope(call);
     let mut call = pin!(call);
     assert!(poll_once(call.as_mut()).is_pending());
-    assert!(matches!(call.await, Err(Error::Lock(_))));
+    std::assert_matches!(call.await, Err(Error::Lock(_)));
     assert!(!warnings(&recorder).contains(&"body_cancelled".to_owned()));
 }

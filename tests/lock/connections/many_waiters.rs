@@ -13,7 +13,7 @@ use tests::proxy::Flow;
 use tests::{PATIENCE, eventually};
 use tokio::task::JoinSet;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 fn calls(locks: &LockManager, name: &str, count: usize) -> JoinSet<Result<LockGuard, LockError>> {
     (0..count)

@@ -10,7 +10,7 @@ use tests::server::RedisServer;
 use tests::thread_limit::{NoMoreThreads, ran_with_large_stacks};
 use tests::{PATIENCE, eventually};
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 async fn lock_and_release(locks: &LockManager) {
     let guard = locks

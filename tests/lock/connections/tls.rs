@@ -491,7 +491,7 @@ mod credentials {
             async move {
                 let credentials = Credentials::new("app", format!("secret-{now}"));
                 assert!(!format!("{credentials:?}").contains("secret"));
-                Ok::<_, std::convert::Infallible>(credentials.valid_for(Duration::from_millis(600)))
+                Ok::<_, !>(credentials.valid_for(Duration::from_millis(600)))
             }
         };
         let locks = patient()

@@ -75,7 +75,7 @@ async fn background_release_costs_no_extra_command() {
         costs.iter().filter(|cost| **cost > 2).count() < costs.len() / 2,
         "{costs:?}"
     );
-    assert!(server.keys("*").await.is_empty());
+    assert_eq!(server.keys("*").await, [] as [std::string::String; 0]);
 }
 
 /// Covers guarantee 5 (bounded time and memory).
@@ -192,12 +192,12 @@ async fn extend_never_shortens_the_lease_or_recreates_a_deleted_key() {
 
     guard.extend(Duration::from_secs(10)).await.unwrap();
     assert!(server.pttl("lock:order:1").await > 25_000, "not shortened");
-    guard.extend(Duration::from_secs(60)).await.unwrap();
+    guard.extend(Duration::from_mins(1)).await.unwrap();
     assert!(server.pttl("lock:order:1").await > 55_000);
     assert!(guard.remaining() > Duration::from_secs(55));
 
     server.del("lock:order:1").await;
-    let error = guard.extend(Duration::from_secs(60)).await.unwrap_err();
+    let error = guard.extend(Duration::from_mins(1)).await.unwrap_err();
     assert!(error.kind() == LockErrorKind::Lost, "{error}");
     assert!(guard.is_lost());
     assert!(!server.exists("lock:order:1").await, "not re-created");

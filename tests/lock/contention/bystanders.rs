@@ -18,7 +18,7 @@ use tests::temp_dir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-const TTL: Duration = Duration::from_secs(120);
+const TTL: Duration = Duration::from_mins(2);
 const MANAGERS: usize = 6;
 /// How long a caller may wait for keys that have no holder, beyond the checker's margin for load.
 const LONGEST_IDLE: Duration = Duration::from_millis(400);
@@ -37,7 +37,7 @@ const KEYS_PER_GROUP: u64 = 8;
 /// A test repeats its workload until this many calls have been checked, and fails if that takes
 /// longer than `TIME_LIMIT`. Calls made while the machine stalls cannot be checked.
 const ENOUGH_CALLS: usize = 1000;
-const TIME_LIMIT: Duration = Duration::from_secs(300);
+const TIME_LIMIT: Duration = Duration::from_mins(5);
 /// On a busy machine, the workload itself can cause the stalls. So a round in which most calls were
 /// skipped does not count, and the next one runs half as many groups of keys, down to one in this
 /// many. The lightest rounds always count, because their stalls have another cause.

@@ -24,7 +24,7 @@ pub(crate) mod bursts;
 
 const RUN: &str = "LOCK_RUNTIME_TEST_FAIRNESS";
 /// The time limit for a child process to exit. It is far longer than any test needs.
-const LONGEST: Duration = Duration::from_secs(300);
+const LONGEST: Duration = Duration::from_mins(5);
 
 /// The workload of one process. Its tasks acquire the lock in a loop until all processes together
 /// have made the requested number of acquisitions.

@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 use crate::support::freeze_clock;
 
-const TTL: Duration = Duration::from_secs(120);
+const TTL: Duration = Duration::from_mins(2);
 
 type Acquired = Result<LockGuard, LockError>;
 

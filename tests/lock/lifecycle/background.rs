@@ -13,7 +13,7 @@ use tests::{PATIENCE, eventually};
 use tokio::runtime::{Builder, Runtime};
 use tracing::Level;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 #[redis_lock(key = "job:<n>", ttl = "60s", release = background, manager = locks)]
 async fn job(locks: &LockManager, n: u32) -> Result<(), LockError> {
@@ -245,10 +245,9 @@ mod panicking_connection {
 
     impl Panicking {
         fn panic(&self) {
-            #[allow(deprecated, reason = "Rust 1.89 has no `try_update`")]
             let left = self
                 .panics_left
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                     left.checked_sub(1)
                 });
             if left.is_ok() {
@@ -441,7 +440,7 @@ mod without_descriptors {
             );
         }
         drop(exhausted);
-        assert!(server.keys("*").await.is_empty());
+        assert_eq!(server.keys("*").await, [] as [std::string::String; 0]);
         let mut reported = events.events();
         reported.retain(|event| event.field("outcome") == "no_thread");
         let [event] = &reported[..] else {

@@ -11,7 +11,7 @@ use tests::{PATIENCE, clock};
 use tokio::sync::{mpsc, oneshot};
 
 /// Neither a renewal nor the deadline can reveal the loss within [`PATIENCE`].
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 #[redis_lock(key = "consumer", ttl = TTL, renew, on_lost = cancel, manager = locks)]
 async fn drain(locks: &LockManager, started: oneshot::Sender<()>) -> Result<(), LockError> {

@@ -9,7 +9,7 @@ use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, events, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const RENEWED_TTL: Duration = Duration::from_secs(6);
 
 /// Asserts that a lease is renewed on the manager's background thread, and that this thread can

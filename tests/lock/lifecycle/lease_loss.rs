@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::support::without_long_timers;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 enum AppError {
@@ -167,7 +167,7 @@ mod detection {
         drop(monitor);
         lose(&server).await;
         let error = without_long_timers(call).await.unwrap().unwrap_err();
-        assert!(matches!(error, AppError::Lost(_)), "{error:?}");
+        std::assert_matches!(error, AppError::Lost(_), "{error:?}");
         assert!(observed.dropped.load(Ordering::SeqCst));
     }
 
@@ -352,7 +352,7 @@ async fn on_lost_continue_returns_the_bodys_result_and_logs_the_loss() {
             outlive_lease(locks, 78, false)
         );
         assert!(succeeds.unwrap(), "is_lost() must be true in the body");
-        assert!(matches!(fails, Err(AppError::Body)), "{fails:?}");
+        std::assert_matches!(fails, Err(AppError::Body), "{fails:?}");
     };
     let (_server, [redis, memory]) = both().await;
     tokio::join!(check(&redis), check(&memory));
@@ -516,7 +516,7 @@ mod foreign_value {
                 ("foreign:a", "foreign:a")
             };
             let guard = locks
-                .lock_all([key, other], Duration::from_secs(60))
+                .lock_all([key, other], Duration::from_mins(1))
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap();
@@ -550,7 +550,7 @@ mod foreign_value {
         let proxy = Proxy::start(server.port());
         let locks = connect_through(&proxy).await;
         let guard = locks
-            .lock("order:1", Duration::from_secs(60))
+            .lock("order:1", Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -574,7 +574,7 @@ mod foreign_value {
         let builder = patient().owner("上".repeat(200));
         let locks = builder.connect(&proxy.url()).await.unwrap();
         let guard = locks
-            .lock("order:1", Duration::from_secs(60))
+            .lock("order:1", Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -675,7 +675,7 @@ mod paused_process {
         .await;
         let locks = patient().connect(&server.url()).await.unwrap();
         let next = locks
-            .lock("order:1", Duration::from_secs(60))
+            .lock("order:1", Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await
             .unwrap();

@@ -13,7 +13,7 @@ use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 #[derive(Debug, PartialEq)]
 enum AppError {
@@ -77,7 +77,7 @@ async fn every_return_path_releases_the_lock() {
     for locks in &managers {
         assert_eq!(parse(locks, 1, "").await, Ok(0));
         assert!(!server.exists("lock:order:1").await);
-        assert!(matches!(parse(locks, 1, "x").await, Err(AppError::Body(_))));
+        std::assert_matches!(parse(locks, 1, "x").await, Err(AppError::Body(_)));
         assert!(!server.exists("lock:order:1").await);
         assert_eq!(parse(locks, 1, "7").await, Ok(7));
         assert!(!server.exists("lock:order:1").await);

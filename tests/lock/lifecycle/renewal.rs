@@ -11,7 +11,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tracing::Level;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 async fn renewed(locks: &LockManager, key: &str, ttl_ms: u64) -> LockGuard {
     locks
@@ -500,7 +500,7 @@ mod many_leases {
         for task in 0..8 {
             let locks = locks.clone();
             short.spawn(async move {
-                for n in 0_u64.. {
+                for n in 0..u64::MAX {
                     let lock = locks
                         .lock(format!("short:{task}:{n}"), Duration::from_millis(150))
                         .renew();

@@ -98,7 +98,10 @@ async fn fenced_option_is_rejected_for_shared_and_multi_key_locks() {
 
 #[redis_lock(key = "order:<id>", ttl = "10s", manager = locks)]
 async fn plain_outer(locks: &LockManager, id: u64) -> Result<(), LockError> {
-    assert!(write(locks, id).await.unwrap_err().kind() == LockErrorKind::Reentrant);
+    assert_eq!(
+        write(locks, id).await.unwrap_err().kind(),
+        LockErrorKind::Reentrant
+    );
     Ok(())
 }
 

@@ -207,7 +207,7 @@ async fn all_keys_are_renewed_and_extended_together() {
         let guard = request.acquire(OnDrop::Release).await.unwrap();
         tokio::time::sleep(Duration::from_millis(3_500)).await;
         assert!(!guard.is_lost());
-        guard.extend(Duration::from_secs(60)).await.unwrap();
+        guard.extend(Duration::from_mins(1)).await.unwrap();
         let Some(server) = &backend.server else {
             return;
         };

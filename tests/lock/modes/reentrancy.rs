@@ -19,7 +19,7 @@ use tests::managers::patient_behind_a_proxy;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Counts the bodies that are running, and panics if two overlap.
 #[derive(Clone, Default)]

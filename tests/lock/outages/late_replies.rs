@@ -14,7 +14,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, events, eventually};
 use tokio::runtime::Builder;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 async fn start() -> (RedisServer, Proxy, LockManager) {

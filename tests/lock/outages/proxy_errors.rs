@@ -13,7 +13,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
 /// No key expires during a test.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const CALLS: usize = 300;
 const FAILURE: &str = "upstream failure";
 

@@ -210,7 +210,10 @@ async fn paced_retry_has_a_full_lease_that_ends_before_its_key_expires() {
     let failures = time_out_requests(&proxy);
     server[0].flush().await;
     wait_for_retries(&failures, 3).await;
-    assert!(!server[0].keys("lock:*").await.is_empty());
+    assert_ne!(
+        server[0].keys("lock:*").await,
+        [] as [std::string::String; 0]
+    );
 
     let recovered = Instant::now();
     proxy.pass();

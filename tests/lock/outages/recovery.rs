@@ -16,7 +16,7 @@ use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 
 use crate::support::is_tracking;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const KEY: &str = "lock:order:1";
 
 async fn acquire_order(locks: &LockManager) -> Result<LockGuard, LockError> {

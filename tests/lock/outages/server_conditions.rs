@@ -18,7 +18,7 @@ use tests::{PATIENCE, eventually};
 use tokio::task::JoinHandle;
 
 const TTL: Duration = Duration::from_secs(30);
-const LONG: Duration = Duration::from_secs(600);
+const LONG: Duration = Duration::from_mins(10);
 const KEY: &str = "lock:{a}";
 const QUEUE: &str = "queue:lock:{a}";
 const MODES: [&str; 5] = ["plain", "fenced", "shared", "permits", "several keys"];

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use self::link::Link;
 
 const MS: Duration = Duration::from_millis(1);
-const TTL: Duration = Duration::from_secs(120);
+const TTL: Duration = Duration::from_mins(2);
 const KEY: &str = "lock:order:1";
 
 #[derive(Debug, Clone, Copy)]

@@ -12,7 +12,7 @@ use tests::sentinels::{ScriptedSentinel, SentinelSet, url_of_scripted};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 const BUSY: &str =
     "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";

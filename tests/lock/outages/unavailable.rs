@@ -469,7 +469,7 @@ mod late_acquisition {
 
     use super::*;
 
-    const TTL: Duration = Duration::from_secs(60);
+    const TTL: Duration = Duration::from_mins(1);
 
     #[tokio::test]
     async fn delayed_duplicate_acquire_request_does_not_shorten_an_extended_lease() {
@@ -527,7 +527,7 @@ mod lost_extension_reply {
 
     use super::*;
 
-    const TTL: Duration = Duration::from_secs(60);
+    const TTL: Duration = Duration::from_mins(1);
 
     #[tokio::test]
     async fn release_of_an_extended_lease_is_retried_past_the_first_ttl() {
@@ -583,7 +583,7 @@ mod resent_release {
 
     use super::*;
 
-    const TTL: Duration = Duration::from_secs(60);
+    const TTL: Duration = Duration::from_mins(1);
 
     /// The outcome is `Unknown` rather than a lost lease, because the first attempt to release may
     /// have deleted the key before another holder acquired it.

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::Level;
 
 /// A ttl that is longer than any test.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 /// A ttl for tests that wait for the lease to expire.
 const SHORT: Duration = Duration::from_secs(3);
 

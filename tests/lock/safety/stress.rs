@@ -19,7 +19,7 @@ const SEED: u64 = 20_260_502;
 const PROCESSES: u64 = 4;
 const TASKS: u64 = 16;
 /// The ttl of every lock. It is far longer than the whole test, so that no lease expires.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const WAIT: Duration = Duration::from_millis(100);
 /// The time limit for a child process, which is far longer than a run takes.
 const RUN_TIMEOUT: Duration = Duration::from_secs(400);

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::known_proxies::Double;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Selects a database, so that each handshake has exactly one `SELECT` for the test to delay. Envoy
 /// permits none.

@@ -260,7 +260,7 @@ impl Table {
             .fences
             .get(key)
             .filter(|(_, until)| *until > now)
-            .map_or(0, |(fence, _)| *fence);
+            .map_or_default(|(fence, _)| *fence);
         let fence = (last + 1).max(u64::try_from(micros).unwrap_or(u64::MAX));
         self.fences.insert(Arc::clone(key), (fence, now + expiry));
         fence

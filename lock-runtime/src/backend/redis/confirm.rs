@@ -106,7 +106,7 @@ impl RedisBackend {
         deadline: Deadline,
     ) -> Result<bool, StoreError> {
         let alone = LockTarget {
-            keys: OneOrMany::from_buf([Arc::clone(key)]),
+            keys: OneOrMany::from([Arc::clone(key)]),
             token: Arc::clone(&target.token),
             ..*target
         };

@@ -9,12 +9,12 @@ use crate::types::options::{LockOptions, Mode};
 use crate::types::request::Request;
 
 pub(crate) fn lease() -> Arc<LeaseState> {
-    granted_lease(Duration::from_secs(60))
+    granted_lease(Duration::from_mins(1))
 }
 
 /// Returns a waiting request for these keys, in this order.
 pub(crate) fn request(keys: impl IntoIterator<Item = Arc<str>>) -> Arc<Request> {
-    let mut spec = spec(Duration::from_secs(60), Mode::Exclusive);
+    let mut spec = spec(Duration::from_mins(1), Mode::Exclusive);
     let mut options = LockOptions::default();
     spec.target.keys = keys.into_iter().collect();
     options.wait = Duration::MAX;

@@ -11,7 +11,7 @@ use crate::failure::report;
 
 /// Redis scans all keys whatever the pattern, which takes long on a large or distant server. A node
 /// that does not respond is skipped after its response timeout.
-const TIME_LIMIT: Duration = Duration::from_secs(300);
+const TIME_LIMIT: Duration = Duration::from_mins(5);
 /// A scan that takes longer is reported, because it misses the locks that end meanwhile.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 

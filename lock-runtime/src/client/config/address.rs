@@ -317,7 +317,8 @@ impl<'a> ServerList<'a> {
     fn split(tls: bool, location: &'a str) -> Result<Self, StoreError> {
         let rest = location.strip_prefix("//").unwrap_or_default();
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (credentials, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
+        let (credentials, hosts) =
+            authority.split_at(authority.rfind('@').map_or_default(|at| at + 1));
         let hosts: Vec<_> = hosts.split(',').map(str::trim).collect();
         if hosts.iter().any(|host| host.is_empty()) {
             return Err(configuration(

@@ -8,6 +8,7 @@
     reason = "the interface is that of `tls.rs`"
 )]
 
+use std::future::{Ready, ready};
 use std::io;
 
 use tokio::net::TcpStream;
@@ -27,7 +28,7 @@ impl Transport {
         false
     }
 
-    pub(crate) async fn secure<F>(&self, _: &str, _: impl Fn() -> F) -> io::Result<TcpStream> {
-        Err(io::ErrorKind::Unsupported.into())
+    pub(crate) fn secure<F>(&self, _: &str, _: impl Fn() -> F) -> Ready<io::Result<TcpStream>> {
+        ready(Err(io::ErrorKind::Unsupported.into()))
     }
 }

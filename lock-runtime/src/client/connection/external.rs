@@ -11,7 +11,6 @@
 
 use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -68,7 +67,7 @@ impl External {
     pub(crate) fn new<C: ConnectionLike + Clone + Send + Sync + 'static>(connection: C) -> Self {
         Self {
             never_reconnects: TypeId::of::<C>() == TypeId::of::<MultiplexedConnection>(),
-            ..Self::pool(move || ready(Ok::<_, Infallible>(connection.clone())))
+            ..Self::pool(move || ready(Ok::<_, !>(connection.clone())))
         }
     }
 

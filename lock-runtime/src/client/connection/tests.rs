@@ -42,7 +42,7 @@ pub(crate) async fn connection(replicas: Option<u32>) -> Connection {
 
 pub(crate) fn due() -> Due {
     Due {
-        at: Instant::now() + Duration::from_secs(60),
+        at: Instant::now() + Duration::from_mins(1),
         priority: Priority::Normal,
     }
 }
@@ -74,9 +74,9 @@ async fn unreplicated_grant_fails_but_a_rejection_stands() {
         },
     ] {
         let grant = connection.send(say(":1"), sending, &Unlogged, due()).await;
-        assert!(matches!(grant, Err(Failure::Store(_))), "{sending:?}");
+        std::assert_matches!(grant, Err(Failure::Store(_)), "{sending:?}");
         let refusal = connection.send(say(":0"), sending, &Unlogged, due()).await;
-        assert!(matches!(refusal, Ok(Value::Int(0))), "{sending:?}");
+        std::assert_matches!(refusal, Ok(Value::Int(0)), "{sending:?}");
     }
 }
 
@@ -95,7 +95,7 @@ async fn slow_and_replicated_connections_count_as_silent_later() {
 /// Guarantee 13: a stalled server gets no new work, even if its only request was sent late.
 #[tokio::test]
 async fn request_sent_after_its_deadline_is_overdue_one_timeout_later() {
-    let timeout = Duration::from_secs(60);
+    let timeout = Duration::from_mins(1);
     let connection = connection(None).await;
     let is_behind = || connection.health().unwrap().is_behind(Priority::Normal);
     tokio::time::pause();
@@ -121,9 +121,9 @@ async fn tasks_end_with_their_connection() {
 async fn reply_without_a_command_closes_the_connection() {
     let connection = connection(None).await;
     let send = |reply| connection.send(say(reply), Framing::default(), &Unlogged, due());
-    assert!(matches!(send(":7\r\n+OK").await, Ok(Value::Int(7))));
+    std::assert_matches!(send(":7\r\n+OK").await, Ok(Value::Int(7)));
     connection.health().unwrap().closed().await;
-    assert!(matches!(send(":8").await, Err(Failure::Closed(_))));
+    std::assert_matches!(send(":8").await, Err(Failure::Closed(_)));
 }
 
 /// The first bytes of a push and of an array.
@@ -146,7 +146,7 @@ async fn push_is_not_taken_for_a_reply_even_as_an_array() {
         ] {
             let reply = format!("{}\r\n:7", push(of_type, kind, "a"));
             let reply = connection.send(say(&reply), Framing::default(), &Unlogged, due());
-            assert!(matches!(reply.await, Ok(Value::Int(7))), "{of_type} {kind}");
+            std::assert_matches!(reply.await, Ok(Value::Int(7)), "{of_type} {kind}");
         }
     }
 }
@@ -158,7 +158,7 @@ async fn confirmation_without_a_subscription_closes_the_connection() {
             let connection = connection(None).await;
             let reply = format!("{}\r\n:7", push(of_type, kind, "a"));
             let reply = connection.send(say(&reply), Framing::default(), &Unlogged, due());
-            assert!(matches!(reply.await, Err(Failure::Closed(_))), "{kind}");
+            std::assert_matches!(reply.await, Err(Failure::Closed(_)), "{kind}");
         }
     }
 }

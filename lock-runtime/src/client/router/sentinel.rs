@@ -9,6 +9,7 @@
 //! until [`Sentinels::follow`] runs, they are queried before every use of a connection.
 
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -262,7 +263,7 @@ impl Sentinels {
             Some((StoreErrorKind::Refused, Retry::Always)) => Retry::Always,
             _ => Retry::IfWaiting,
         };
-        let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+        let cause = cause.map_or_default(|cause| format!(": {cause}"));
         let text = format!("no primary is known for {:?}{cause}", self.name);
         StoreError::new(StoreErrorKind::Connection, text).with_retry(retry)
     }
@@ -439,7 +440,9 @@ impl Sentinels {
         else {
             return;
         };
-        let _subscribed = Subscribed::begin(&self.sentinels[index].is_subscribed);
+        let is_subscribed = &self.sentinels[index].is_subscribed;
+        is_subscribed.store(true, Ordering::Relaxed);
+        let _subscribed = DropGuard::new(is_subscribed, |it| it.store(false, Ordering::Relaxed));
         loop {
             // Catches up on failovers from before the subscription.
             self.query(index).boxed().await.ok();
@@ -507,22 +510,6 @@ impl Listener for Events {
 fn parse_epoch(reply: &Value) -> Option<u64> {
     let fields: HashMap<String, String> = redis::from_redis_value_ref(reply).ok()?;
     fields.get("config-epoch")?.parse().ok()
-}
-
-/// Marks a Sentinel as subscribed until it is dropped.
-struct Subscribed<'a>(&'a AtomicBool);
-
-impl<'a> Subscribed<'a> {
-    fn begin(is_subscribed: &'a AtomicBool) -> Self {
-        is_subscribed.store(true, Ordering::Relaxed);
-        Self(is_subscribed)
-    }
-}
-
-impl Drop for Subscribed<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]

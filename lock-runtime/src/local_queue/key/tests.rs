@@ -22,7 +22,7 @@ use crate::util::clock::RECHECK_INTERVAL;
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// When the first waiter checks a long lease again.
 const RECHECK: Duration = RECHECK_INTERVAL;
-const TTL: Duration = Duration::from_secs(3600);
+const TTL: Duration = Duration::from_hours(1);
 /// The time after which a head that has sent a request is overdue.
 const OVERDUE: Duration = Duration::from_millis(1500);
 
@@ -84,7 +84,7 @@ impl Key {
         let access = self.head(waiting());
         let lease = granted_lease(TTL);
         let wake = self.queue.on_grant(access, &lease);
-        assert!(woken(&wake).is_empty());
+        assert_eq!(woken(&wake), [] as [u64; 0]);
         (access, lease)
     }
 

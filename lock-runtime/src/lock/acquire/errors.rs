@@ -13,7 +13,7 @@ pub(super) fn busy(
     holder: Option<Box<Holder>>,
 ) -> LockError {
     let keys = &request.target.keys;
-    let name = LockName::new(keys.get(index).map_or("", |key| &**key), request.site);
+    let name = LockName::new(keys.get(index).map_or_default(|key| &**key), request.site);
     LockError::busy(
         name,
         request.created.elapsed(),

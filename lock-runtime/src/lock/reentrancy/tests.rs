@@ -10,7 +10,7 @@ use crate::observe::tests::EventLog;
 use crate::{LockErrorKind, LockManager, LockRequest, OnDrop};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 async fn frame_with(lock: LockRequest, set: impl FnOnce(&mut LockOptions)) -> Arc<Frame> {
     let mut options = LockOptions::default();
@@ -216,7 +216,7 @@ async fn opposite_order_is_reported_for_any_enclosing_lock() {
                 .run(async { Ok::<_, LockError>(()) })
                 .now_or_never()
         });
-        assert!(matches!(call, Some(Ok(()))));
+        std::assert_matches!(call, Some(Ok(())));
         assert!(events.outcomes().contains(&"lock_order".into()), "{key}");
     }
 }

@@ -32,7 +32,7 @@ use crate::util::clock::Moment;
 use crate::util::clock::tests::SUSPENDED;
 use crate::util::mutex::lock;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The timeout for events that must happen.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -65,8 +65,8 @@ async fn a_failed_renewal_is_blamed_only_if_renewal_was_still_running() {
     stopped.stop_renewal();
     advance(TTL).await;
     renewed.stop_renewal();
-    assert!(matches!(renewed.loss(), Loss::NotRenewed(_)));
-    assert!(matches!(stopped.loss(), Loss::Deadline));
+    std::assert_matches!(renewed.loss(), Loss::NotRenewed(_));
+    std::assert_matches!(stopped.loss(), Loss::Deadline);
 }
 
 /// Guarantee 2: a duplicate acquire request can recreate the keys after another holder has had

@@ -39,7 +39,7 @@ async fn pay(Path(order): Path<String>) -> StatusCode {
 fn serve(listener: TcpListener, locks: Option<&LockManager>) {
     let routes = Route::new().at("/:order", post(pay));
     let server = Server::new_with_acceptor(TcpAcceptor::from_tokio(listener).unwrap());
-    let limit = Duration::from_secs(60);
+    let limit = Duration::from_mins(1);
     match locks.map(|locks| locks.layer().finish_on_cancel().give_up_after(limit)) {
         Some(layer) => tokio::spawn(server.run(recipe::call(routes, layer))),
         None => tokio::spawn(server.run(routes)),

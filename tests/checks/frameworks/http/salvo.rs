@@ -114,7 +114,7 @@ mod locked_handler {
         };
         let faults = locks.faults().unwrap();
         assert_eq!(post("users/1").await, (200, 1));
-        faults.give_to("user:2", "another", Duration::from_secs(3600));
+        faults.give_to("user:2", "another", Duration::from_hours(1));
         assert_eq!(post("users/2").await, (409, 0));
         faults.go_down();
         assert_eq!(post("users/3").await, (503, 0));

@@ -14,7 +14,7 @@ use crate::shop::{PATIENCE, RUNTIMES, count, record, wait_for};
 /// Longer than the timeout, but shorter than the sum of both limits.
 const SLOW: Duration = Duration::from_secs(90);
 /// Longer than the sum of both limits.
-const HUNG: Duration = Duration::from_secs(300);
+const HUNG: Duration = Duration::from_mins(5);
 
 /// An order with a dedicated server.
 #[derive(Clone)]

@@ -59,7 +59,7 @@ mod recipes {
 }
 
 const PATIENCE: Duration = Duration::from_secs(10);
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// The payment of this order waits until the test lets it continue.
 const SLOW: &str = "slow";

@@ -38,7 +38,7 @@ async fn dropped_body_keeps_its_event() {
 #[tokio::test]
 async fn request_without_a_client_keeps_its_events() {
     async fn handler(locks: LockManager) -> Result<(), LockError> {
-        let lock = || locks.lock("order", Duration::from_secs(600));
+        let lock = || locks.lock("order", Duration::from_mins(10));
         let _held = lock().acquire(OnDrop::Release).await?;
         yield_now().await;
         lock().acquire(OnDrop::Release).await.unwrap_err();

@@ -89,7 +89,7 @@ async fn key_expression_is_reported_as_the_template() {
 async fn run_reports_like_the_attribute() {
     let (events, _installed) = Recorder::install();
     LockManager::in_memory()
-        .lock("report", Duration::from_secs(600))
+        .lock("report", Duration::from_mins(10))
         .run(async { Ok::<_, LockError>(()) })
         .await
         .unwrap();

@@ -102,7 +102,7 @@ async fn rejected_release_keeps_its_event() {
     let events = events::global();
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
     let guard = locks
-        .lock("order:1", Duration::from_secs(600))
+        .lock("order:1", Duration::from_mins(10))
         .acquire(OnDrop::Release)
         .await
         .unwrap();

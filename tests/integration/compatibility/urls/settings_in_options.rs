@@ -122,7 +122,7 @@ async fn urls_of_several_servers_still_connect() {
     let url = format!("redis+quorum://{}?db=2&protocol=2", hosts.join(","));
     let locks = patient().connect(&url).await.unwrap();
     let _guard = locks
-        .lock("order:1", Duration::from_secs(600))
+        .lock("order:1", Duration::from_mins(10))
         .acquire(OnDrop::Release)
         .await
         .unwrap();

@@ -23,7 +23,7 @@ include!("../../shutdown/actix.rs");
 /// Longer than the server's timeout, but shorter than the sum of its two time limits.
 const SLOW: Duration = Duration::from_secs(90);
 /// Longer than the sum of the server's two time limits.
-const HUNG: Duration = Duration::from_secs(300);
+const HUNG: Duration = Duration::from_mins(5);
 
 static SHOP: LazyLock<Shop> = LazyLock::new(Shop::default);
 /// The runtime of the worker that has handled the first request.
@@ -42,7 +42,7 @@ async fn feed(has_heartbeats: web::Path<bool>) -> Result<HttpResponse, LockError
     let locks = LockManager::current().unwrap();
     let lock = locks.lock("feed", Duration::from_secs(30));
     let guard = lock
-        .max_hold(Duration::from_secs(3600))
+        .max_hold(Duration::from_hours(1))
         .acquire(OnDrop::Release)
         .await?;
     let heartbeats = stream::repeat(":\n\n").then(async |comment| {

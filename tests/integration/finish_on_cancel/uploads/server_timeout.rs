@@ -5,7 +5,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVER_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A call by tonic's client, whose method has read the first row.
 struct Upload {

@@ -56,7 +56,7 @@ async fn thousand_local_waiters_send_as_many_commands_as_one() {
     let (server, proxy, locks) = held_elsewhere_for(patient(), 60_000).await;
     drop(proxy.take_commands());
     let waiters: Vec<_> = (0..1_000)
-        .map(|_| spawn_waiter(&locks, Duration::from_secs(60)))
+        .map(|_| spawn_waiter(&locks, Duration::from_mins(1)))
         .collect();
     wait_for_request(&proxy).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -205,7 +205,7 @@ async fn all_waiters_acquire_after_a_period_of_refused_connections() {
     let acquire_and_release = async |locks: LockManager| {
         let guard = locks
             .lock("order:1", TTL)
-            .wait(Duration::from_secs(60))
+            .wait(Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await?;
         Ok::<_, lock_runtime::LockError>(guard.release().await)
@@ -244,7 +244,7 @@ async fn waiters_keep_waiting_while_the_server_is_unresponsive() {
     // quickly.
     let (server, proxy, locks) = held_elsewhere_for(LockManager::builder(), 60_000).await;
     let waiters: Vec<_> = (0..50)
-        .map(|_| spawn_waiter(&locks, Duration::from_secs(60)))
+        .map(|_| spawn_waiter(&locks, Duration::from_mins(1)))
         .collect();
     wait_until_asleep(&proxy, &locks).await;
     drop(proxy.take_commands());
@@ -331,7 +331,7 @@ async fn concurrent_calls_without_wait_report_busy_only_if_the_lock_is_held() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let (one, other) = tokio::join!(take(&locks), take(&locks));
-    assert!(one.is_ok() != other.is_ok());
+    assert_ne!(one.is_ok(), other.is_ok());
     drop((one, other));
     server.kill().await;
     let (one, other) = tokio::join!(take(&locks), take(&locks));

@@ -99,7 +99,7 @@ async fn every_waiter_gets_its_own_rejection() {
     let locks = patient().connect(&proxy.url()).await.unwrap();
     let held = take(&locks).await.unwrap();
     let waiters: Vec<_> = (0..500)
-        .map(|_| spawn_waiter(&locks, Duration::from_secs(60)))
+        .map(|_| spawn_waiter(&locks, Duration::from_mins(1)))
         .collect();
     tokio::task::yield_now().await;
     let refusal = Fault::error("OOM command not allowed when used memory > 'maxmemory'.");

@@ -15,7 +15,7 @@ use super::{TTL, held_elsewhere, spawn_waiter, take, wait_until_asleep};
 
 type Head = Pin<Box<dyn Future<Output = Result<LockGuard, LockError>> + Send>>;
 
-const WAIT: Duration = Duration::from_secs(60);
+const WAIT: Duration = Duration::from_mins(1);
 /// The default response timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -68,7 +68,7 @@ async fn in_memory_backend_honours_the_wait_option() {
         "{:?}",
         requested.elapsed()
     );
-    let waiter = spawn_waiter(&locks, Duration::from_secs(60));
+    let waiter = spawn_waiter(&locks, Duration::from_mins(1));
     tokio::task::yield_now().await;
     drop(held);
     let requested = tokio::time::Instant::now();

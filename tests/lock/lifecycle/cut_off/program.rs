@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, LocalSet};
 
 /// Longer than any test takes, so a key that is missing has been released.
-pub(super) const TTL: Duration = Duration::from_secs(600);
+pub(super) const TTL: Duration = Duration::from_mins(10);
 
 pub(super) type Outcome = Result<(), LockError>;
 pub(super) type Work = BoxFuture<'static, Outcome>;

@@ -18,7 +18,7 @@ use tests::{PATIENCE, eventually};
 use tokio::time::timeout;
 
 /// Longer than any test, so that no timeout or expiry can make one pass.
-const LONG: Duration = Duration::from_secs(300);
+const LONG: Duration = Duration::from_mins(5);
 /// The holder has the first two keys. The next caller needs the second, and maybe the third.
 const ORDER: &str = "{shop}:order:1";
 const PRODUCT: &str = "{shop}:product";
@@ -326,7 +326,7 @@ async fn shutdown_waits_for_the_release() {
             .unwrap_err();
         proxy.pass();
         locks.shutdown(PATIENCE).await.unwrap();
-        assert!(server.keys("lock:*").await.is_empty());
+        assert_eq!(server.keys("lock:*").await, [] as [std::string::String; 0]);
     }
 }
 

@@ -11,7 +11,7 @@ use tests::{PATIENCE, eventually};
 use crate::support::behind_a_proxy;
 
 /// Longer than the test.
-const LONG: Duration = Duration::from_secs(300);
+const LONG: Duration = Duration::from_mins(5);
 const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
 /// A release through the wait queue is repeated without the queue.
 const MIGRATING: &str = "TRYAGAIN Multiple keys request during rehashing of slot";

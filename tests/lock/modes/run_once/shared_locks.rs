@@ -8,7 +8,7 @@ use lock_runtime::{LockError, LockErrorKind, LockManager, LockRequest, redis_loc
 
 use crate::support::{TTL, backends};
 
-const LONG: Duration = Duration::from_secs(300);
+const LONG: Duration = Duration::from_mins(5);
 const MODES: [fn(LockRequest) -> LockRequest; 3] = [
     LockRequest::shared,
     |request| request.permits(1),

@@ -112,7 +112,7 @@ async fn orphaned_key_does_not_block_the_process_that_created_it() {
     for mode in ["exclusive", "shared", "several"] {
         let (server, proxy, locks) = behind_a_proxy().await;
         let request = || {
-            let ttl = Duration::from_secs(600);
+            let ttl = Duration::from_mins(10);
             match mode {
                 "shared" => locks.lock("order:1", ttl).permits(1),
                 "several" => locks.lock_all(["order:1", "order:2"], ttl),

@@ -81,7 +81,7 @@ mod late_extension {
         for _ in 0..2 {
             proxy.next_where(extends, Fault::HoldRequest);
         }
-        let error = guard.extend(Duration::from_secs(600)).await.unwrap_err();
+        let error = guard.extend(Duration::from_mins(10)).await.unwrap_err();
         assert!(error.kind() == LockErrorKind::Unavailable, "{error}");
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
         let monitor = Monitor::attach(&server);

@@ -16,7 +16,7 @@ use tests::{PATIENCE, eventually};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A hand-written lock on one connection.

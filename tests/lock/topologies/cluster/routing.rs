@@ -67,7 +67,7 @@ async fn cross_slot_multi_key_call_is_rejected() {
     for key in ["lock:stock:a", "lock:stock:b"] {
         assert!(text.contains(&format!("(slot {})", slot_of(key))), "{text}");
     }
-    assert!(matches!(error.key_fault(), Some(KeyFault::Slots { .. })));
+    std::assert_matches!(error.key_fault(), Some(KeyFault::Slots { .. }));
     for monitor in &monitors {
         assert_eq!(monitor.wire().await.len(), 0, "nothing was sent");
     }

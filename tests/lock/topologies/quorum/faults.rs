@@ -513,7 +513,7 @@ async fn late_extension_does_not_prolong_retention() {
     }
     assert!(
         guard
-            .extend(Duration::from_secs(600))
+            .extend(Duration::from_mins(10))
             .await
             .unwrap_err()
             .is_unavailable()

@@ -15,7 +15,7 @@ async fn shutdown_waits_up_to_a_response_timeout_for_the_last_server() {
                 is_dead: true,
                 ..Behaviour::default()
             });
-            assert!(matches!(holder.release().await, Ok(Released::Done)));
+            std::assert_matches!(holder.release().await, Ok(Released::Done));
             let began = Instant::now();
             let enough = Arc::<Notify>::default();
             let is_enough = Arc::clone(&enough);

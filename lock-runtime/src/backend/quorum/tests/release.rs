@@ -15,7 +15,7 @@ async fn unread_reply_leaves_no_key_after_release() {
         let holder = holder(&quorum, &target).await;
         sleep(Duration::from_millis(1)).await;
         servers[server].set_behaviour(Behaviour::default());
-        assert!(matches!(holder.release().await, Ok(Released::Done)));
+        std::assert_matches!(holder.release().await, Ok(Released::Done));
         assert!(
             servers[server].check(&target).await.unwrap().held,
             "no request is sent while a reply is pending"
@@ -38,7 +38,7 @@ async fn request_is_not_sent_if_it_connects_after_the_release() {
             ..Behaviour::default()
         });
         let holder = holder(&quorum, &target).await;
-        assert!(matches!(holder.release().await, Ok(Released::Done)));
+        std::assert_matches!(holder.release().await, Ok(Released::Done));
         holder.clean_up(Duration::ZERO, || ()).await.unwrap();
         sleep_until(connected + TTL / 2).await;
         assert!(!servers[server].check(&target).await.unwrap().held);
@@ -67,7 +67,7 @@ async fn release_that_was_sent_twice_to_one_server_reports_no_loss() {
         ..Behaviour::default()
     });
     let released = holder.release().await;
-    assert!(matches!(released, Ok(Released::Unclear(_))), "{released:?}");
+    std::assert_matches!(released, Ok(Released::Unclear(_)), "{released:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,8 +78,8 @@ async fn release_needs_replies_from_a_majority() {
             .release(&target, Duration::ZERO, &InDoubt::default())
             .await
     };
-    assert!(matches!(release("ccx").await, Ok(Released::Done)));
-    assert!(matches!(release("c-x").await, Ok(Released::Unclear(None))));
+    std::assert_matches!(release("ccx").await, Ok(Released::Done));
+    std::assert_matches!(release("c-x").await, Ok(Released::Unclear(None)));
     assert!(release("cxx").await.is_err());
 }
 
@@ -142,5 +142,5 @@ async fn server_that_never_granted_the_lock_does_not_confirm_its_release() {
     let (servers, quorum, target) = scene("o--");
     let holder = holder(&quorum, &target).await;
     servers[1].lose_data();
-    assert!(matches!(holder.release().await, Ok(Released::Expired)));
+    std::assert_matches!(holder.release().await, Ok(Released::Expired));
 }

@@ -35,7 +35,7 @@ async fn extension_reaches_every_server() {
 async fn batched_renewals_are_counted_separately() {
     let (_, quorum, held) = scene("ccx");
     let replies = quorum.extend_all(&[&target(), &held], TTL).await.answers;
-    assert!(matches!(replies[..], [Ok(false), Ok(true)]), "{replies:?}");
+    std::assert_matches!(replies[..], [Ok(false), Ok(true)], "{replies:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -46,13 +46,13 @@ async fn unread_reply_does_not_prevent_repair() {
         sleep(Duration::from_millis(1)).await;
         servers[server].set_behaviour(Behaviour::default());
         servers[server].lose_data();
-        assert!(matches!(
+        std::assert_matches!(
             quorum
                 .extend_all(&[&target], RESPONSE_TIMEOUT)
                 .await
                 .answers[..],
             [Ok(true)]
-        ));
+        );
         sleep(RESPONSE_TIMEOUT * 2).await;
         assert!(servers[server].check(&target).await.unwrap().held);
     }

@@ -60,7 +60,7 @@ async fn split_round_does_not_wait_for_a_suspected_server() {
     });
     for _ in 0..2 {
         let holder = holder(&quorum, &target()).await;
-        assert!(matches!(holder.release().await, Ok(Released::Done)));
+        std::assert_matches!(holder.release().await, Ok(Released::Done));
         sleep(RESPONSE_TIMEOUT * 2).await;
     }
     // The suspected server gets a trial request.

@@ -235,7 +235,7 @@ async fn delayed_lease_starts_with_the_first_request_that_was_granted() {
         }
         let began = Instant::now();
         let admitted = holder(&quorum, &target).await.sent.delay.ended_at();
-        let waited = admitted.map_or(Duration::ZERO, |admitted| admitted.instant() - began);
+        let waited = admitted.map_or_default(|admitted| admitted.instant() - began);
         assert_eq!(waited, MS * start, "{signs}, {delays:?}");
     }
 }

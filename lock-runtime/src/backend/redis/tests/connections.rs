@@ -165,7 +165,7 @@ async fn split_renewal_pipelines_get_three_quarters_of_the_time() {
     )
     .await
     .unwrap();
-    assert!(matches!(answers[..], [Err(_), Err(_)]), "{answers:?}");
+    std::assert_matches!(answers[..], [Err(_), Err(_)], "{answers:?}");
     assert_eq!(deadline.began().elapsed().as_secs(), 9);
 }
 
@@ -193,21 +193,18 @@ async fn commands_stay_in_order_when_replies_are_dropped() {
         .await
         .unwrap();
     expected.push("last".to_owned());
-    assert!(*lock(&seen) == expected);
+    assert_eq!(*lock(&seen), expected);
 }
 
 /// Guarantee 4: the connection may have sent the release twice.
 #[tokio::test]
 async fn absent_key_is_not_a_loss_on_a_connection_that_may_resend() {
     let connection = External::new(Resending("*1\r\n:1"));
-    let backend = RedisBackend::new(connection, Arc::default(), Duration::from_secs(60));
+    let backend = RedisBackend::new(connection, Arc::default(), Duration::from_mins(1));
     let mut target = target("a");
     target.mode = Mode::Shared;
     let released = backend
         .release(&target, Duration::ZERO, &InDoubt::default())
         .await;
-    assert!(
-        matches!(released, Ok(Released::Unclear(None))),
-        "{released:?}"
-    );
+    std::assert_matches!(released, Ok(Released::Unclear(None)), "{released:?}");
 }

@@ -32,7 +32,7 @@ use Step::{Disconnects, Replies};
 
 /// Long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(3000);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(50);
 
 pub(crate) const GRANTS: Step = Replies("*2\r\n:0\r\n:0");
 pub(crate) const FORBIDS: Step = Replies("-NOPERM no");
@@ -234,20 +234,20 @@ async fn failed_release_reports_the_current_value() {
         &[Replies(":0"), Replies("*2\r\n:5\r\n$5\r\nother")],
     )
     .await;
-    assert!(matches!(found, Ok(Released::HeldByOther(Some(value))) if value == "other"));
-    assert!(matches!(
+    std::assert_matches!(found, Ok(Released::HeldByOther(Some(value))) if value == "other");
+    std::assert_matches!(
         release(Mode::Exclusive, &[Replies(":0"), WRONG_TYPE]).await,
         Ok(Released::HeldByOther(None))
-    ));
+    );
     assert!(
         release(Mode::Exclusive, &[Replies(":0"), FORBIDS])
             .await
             .is_err()
     );
-    assert!(matches!(
+    std::assert_matches!(
         release(Mode::Shared, &[Replies("*1\r\n:1")]).await,
         Ok(Released::Expired)
-    ));
+    );
 }
 
 #[tokio::test]

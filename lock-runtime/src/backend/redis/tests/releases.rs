@@ -7,7 +7,7 @@ use super::*;
 use crate::backend::redis::replay::LoggedRelease;
 use crate::client::hooks::ServerObserver as _;
 
-const RETENTION: Duration = Duration::from_secs(600);
+const RETENTION: Duration = Duration::from_mins(10);
 const RELEASES: Step = Replies("*0");
 
 fn node_with_a_log(port: u16) -> Router {

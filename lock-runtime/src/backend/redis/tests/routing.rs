@@ -85,7 +85,7 @@ fn releases_are_replayed_when_their_slot_moves() {
     install(&cluster, &[("a", 1), ("b", 2)]);
     assert_eq!(due(), ["b"]);
     follow(&cluster, &mut route("a"), "MOVED 15495 redis:1");
-    assert!(due().is_empty());
+    assert_eq!(due(), [] as [std::string::String; 0]);
     follow(&cluster, &mut route("a"), "MOVED 15495 redis:2");
     assert_eq!(due(), ["a"]);
 }

@@ -95,7 +95,7 @@ async fn surplus_reply_is_not_given_to_a_command_that_is_still_unsent() {
     let unsent = connection.submit("GET");
     connection.reply("+OK\r\n:1\r\n+OK\r\n").await;
     assert_eq!(first.await.unwrap(), Value::Okay);
-    assert!(matches!(unsent.await, Err(Failure::Closed(_))));
+    std::assert_matches!(unsent.await, Err(Failure::Closed(_)));
 }
 
 /// A batch that waited in the server could no longer take in later commands.
@@ -151,7 +151,7 @@ async fn commands_fail_when_the_task_is_dropped() {
     let queries = connection.query_all(vec![command(&["PING"])]);
     let queries = tokio::time::timeout(Duration::from_secs(1), queries);
     assert!(queries.await.unwrap().is_err());
-    assert!(matches!(write.await, Err(Failure::Closed(_))));
+    std::assert_matches!(write.await, Err(Failure::Closed(_)));
     assert!(!connection.health().is_usable());
 }
 

@@ -179,8 +179,9 @@ async fn attempts_without_a_reply_become_rarer() {
         .windows(2)
         .map(|pair| pair[1] - pair[0])
         .collect();
-    assert!(
-        matches!(intervals[..], [1_000..=2_001, 2_000..=4_001, 2_000..=4_001]),
+    std::assert_matches!(
+        intervals[..],
+        [1_000..=2_001, 2_000..=4_001, 2_000..=4_001],
         "{intervals:?}"
     );
 }

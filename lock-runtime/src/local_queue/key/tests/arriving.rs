@@ -6,8 +6,8 @@ use super::*;
 fn a_caller_for_a_free_key_becomes_the_head_immediately() {
     let mut key = Key::new();
     let access = key.head(try_only());
-    assert!(matches!(access, Access::Head(_)));
-    assert!(woken(&key.release(access)).is_empty());
+    std::assert_matches!(access, Access::Head(_));
+    assert_eq!(woken(&key.release(access)), [] as [u64; 0]);
     key.head(waiting());
 }
 

@@ -35,7 +35,10 @@ fn a_hand_off_requires_a_waiter_that_has_a_wait_and_has_not_sent_yet() {
     key.queue.on_release(holder, key.now).notify();
     let try_only_waiter = key.waiter(try_only());
     assert!(key.queue.next_request(holder).is_none());
-    assert!(woken(&key.queue.leave(try_only_waiter.id, key.now)).is_empty());
+    assert_eq!(
+        woken(&key.queue.leave(try_only_waiter.id, key.now)),
+        [] as [u64; 0]
+    );
     let has_sent = key.queue.next_id();
     key.waiter(returning_at(waiting(), has_sent));
     assert!(key.queue.next_request(holder).is_none());

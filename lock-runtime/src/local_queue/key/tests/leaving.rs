@@ -10,7 +10,7 @@ fn the_first_waiter_wakes_the_next_waiter_when_it_leaves() {
     let second = key.waiter(waiting());
     assert_eq!(woken(&key.queue.leave(first.id, key.now)), [second.id]);
     assert_eq!(key.waits(&second), Some(RECHECK));
-    assert!(woken(&key.queue.leave(second.id, key.now)).is_empty());
+    assert_eq!(woken(&key.queue.leave(second.id, key.now)), [] as [u64; 0]);
     assert!(
         matches!(key.arrive(try_only()), Arrived::Rejected(_)),
         "the key is still held"
@@ -36,7 +36,7 @@ fn leaving_the_queue_after_admission_changes_nothing() {
     let second = key.waiter(waiting());
     key.release(holder).notify();
     key.admitted(&first);
-    assert!(woken(&key.queue.leave(first.id, key.now)).is_empty());
+    assert_eq!(woken(&key.queue.leave(first.id, key.now)), [] as [u64; 0]);
     assert_eq!(key.waits(&second), Some(OVERDUE));
 }
 
@@ -50,7 +50,7 @@ fn a_preempted_waiter_that_leaves_does_not_affect_the_new_head() {
     key.release(holder).notify();
     key.advance(TIMEOUT);
     let head = key.admitted(&next);
-    assert!(woken(&key.queue.leave(stalled.id, key.now)).is_empty());
+    assert_eq!(woken(&key.queue.leave(stalled.id, key.now)), [] as [u64; 0]);
     assert!(key.queue.resume(head, key.now));
 }
 
@@ -60,6 +60,6 @@ fn a_rejected_waiter_that_leaves_before_its_check_is_not_leaked() {
     let head = key.head(waiting());
     let caller = key.waiter(try_only());
     key.queue.on_held(head, None, true, key.now).notify();
-    assert!(woken(&key.queue.leave(caller.id, key.now)).is_empty());
+    assert_eq!(woken(&key.queue.leave(caller.id, key.now)), [] as [u64; 0]);
     assert_eq!(Arc::strong_count(&caller), 1);
 }

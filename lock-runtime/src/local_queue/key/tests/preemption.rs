@@ -58,10 +58,16 @@ fn a_preempted_head_cannot_change_the_queue() {
     key.admitted(&head);
     let now = key.now;
     drop(key.queue.on_sleep(preempted, Some(now), key.now));
-    assert!(woken(&key.queue.on_held(preempted, None, true, now)).is_empty());
-    assert!(woken(&key.queue.on_unreachable(preempted, &timeout())).is_empty());
-    assert!(woken(&key.queue.on_release(preempted, now)).is_empty());
-    assert!(woken(&key.release(preempted)).is_empty());
+    assert_eq!(
+        woken(&key.queue.on_held(preempted, None, true, now)),
+        [] as [u64; 0]
+    );
+    assert_eq!(
+        woken(&key.queue.on_unreachable(preempted, &timeout())),
+        [] as [u64; 0]
+    );
+    assert_eq!(woken(&key.queue.on_release(preempted, now)), [] as [u64; 0]);
+    assert_eq!(woken(&key.release(preempted)), [] as [u64; 0]);
     assert_eq!(
         key.waits(&waiter),
         Some(OVERDUE),
@@ -115,7 +121,7 @@ fn a_grant_makes_a_preempted_caller_the_head_again_if_its_successor_is_overdue()
     assert_eq!(key.waits(&later), Some(RECHECK), "waits for the lease");
 
     assert!(!key.queue.resume(head, key.now));
-    assert!(woken(&key.release(head)).is_empty());
+    assert_eq!(woken(&key.release(head)), [] as [u64; 0]);
     let Access::Head(id) = head else {
         unreachable!()
     };

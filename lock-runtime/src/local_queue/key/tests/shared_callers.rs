@@ -8,7 +8,7 @@ fn shared_head(key: &mut Key) -> Access {
         is_returning: true,
         ..shared(waiting())
     });
-    assert!(matches!(access, Access::Head(_)));
+    std::assert_matches!(access, Access::Head(_));
     access
 }
 
@@ -130,7 +130,10 @@ fn a_rejected_concurrent_reader_returns_to_the_queue() {
             key.queue.resume(access, key.now),
             "a concurrent reader cannot be preempted"
         );
-        assert!(woken(&key.queue.on_held(access, None, true, key.now)).is_empty());
+        assert_eq!(
+            woken(&key.queue.on_held(access, None, true, key.now)),
+            [] as [u64; 0]
+        );
         assert!(
             woken(&key.release(access)).is_empty(),
             "a concurrent reader wakes no waiter"
@@ -151,8 +154,14 @@ fn the_result_of_a_concurrent_reader_is_not_shared_with_waiters() {
     let concurrent = key.head(shared(waiting()));
     let _head = key.head(waiting());
     let waiter = key.waiter(try_only());
-    assert!(woken(&key.queue.on_held(concurrent, None, true, key.now)).is_empty());
-    assert!(woken(&key.queue.on_unreachable(concurrent, &timeout())).is_empty());
+    assert_eq!(
+        woken(&key.queue.on_held(concurrent, None, true, key.now)),
+        [] as [u64; 0]
+    );
+    assert_eq!(
+        woken(&key.queue.on_unreachable(concurrent, &timeout())),
+        [] as [u64; 0]
+    );
     assert_eq!(key.waits(&waiter), Some(OVERDUE));
 }
 

@@ -9,7 +9,8 @@ fn a_try_only_caller_is_rejected_immediately_behind_a_holder() {
     let (_holder, lease) = key.holder();
     assert!(matches!(key.arrive(try_only()), Arrived::Rejected(_)));
     assert!(
-        matches!(key.queue.rejection(key.now), Rejection::Busy(Some(named)) if named.token() == lease.token.as_str())
+        matches!(key.queue.rejection(key.now), Rejection::Busy(Some(named)) if named.token() == lease.token.as_str()
+        )
     );
 }
 
@@ -136,7 +137,10 @@ fn a_waiter_whose_wait_ends_shares_the_result_of_the_request_in_flight() {
 fn a_try_only_caller_waits_for_a_release_in_flight() {
     let mut key = Key::new();
     let (holder, _lease) = key.holder();
-    assert!(woken(&key.queue.on_release(holder, key.now)).is_empty());
+    assert_eq!(
+        woken(&key.queue.on_release(holder, key.now)),
+        [] as [u64; 0]
+    );
     let caller = key.waiter(try_only());
     assert_eq!(key.waits(&caller), Some(TIMEOUT));
     assert_eq!(woken(&key.release(holder)), [caller.id]);
@@ -159,7 +163,10 @@ fn a_try_only_caller_shares_the_rejection_of_a_leaving_head_only_if_it_applies_t
     let reader = key.admitted(&reader);
 
     let writer = key.waiter(try_only());
-    assert!(woken(&key.queue.on_held(reader, None, false, key.now)).is_empty());
+    assert_eq!(
+        woken(&key.queue.on_held(reader, None, false, key.now)),
+        [] as [u64; 0]
+    );
     assert_eq!(woken(&key.release(reader)), [writer.id]);
 }
 

@@ -87,7 +87,7 @@ async fn call_that_waits_for_a_slow_server_does_not_queue() {
     for call in [(); 2].map(|()| spawn(&manager, &["a", "b"], MS * 3_000)) {
         assert!(!call.await.unwrap());
     }
-    assert!(overdue_times(&backend).is_empty());
+    assert_eq!(overdue_times(&backend), [] as [u128; 0]);
 }
 
 /// Guarantee 10: a call that sent its own requests could take the keys that the earlier one waits for.
