@@ -8,8 +8,8 @@
 //! REDIS_URL=redis://127.0.0.1/ cargo run --example leader_election -- node-b
 //! ```
 //!
-//! Stop the leader with Ctrl-C, and the other node takes over immediately. Kill it with `kill -9`,
-//! and the other node takes over when the lease expires.
+//! Stop the leader with Ctrl-C, and the other node takes over after the current step. Kill it with
+//! `kill -9`, and the other node takes over when the lease expires.
 //!
 //! A leader that stalls for longer than its lease can resume before it notices the loss. If its
 //! writes must be rejected even then, add `.fenced()` and see the `fencing` example.
@@ -20,11 +20,12 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{env, process};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Error, Result, anyhow, ensure};
 use futures_util::FutureExt as _;
 use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
 use tokio::signal;
 use tokio::sync::Notify;
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 /// The longest time that a crashed leader blocks its successor. A longer ttl tolerates longer Redis
@@ -47,21 +48,28 @@ async fn run_node(
             guard = become_leader(locks) => guard?,
         };
         let work = AssertUnwindSafe(async {
-            loop {
+            // The node stops only between steps, because a write that is cut off can still land.
+            while shutdown.as_mut().now_or_never().is_none() {
                 // Without the timeout, a hung leader would renew its lease forever.
                 timeout(Duration::from_secs(30), step(name)).await??;
                 // Lets the node notice a loss or a signal even if a step never suspends.
                 tokio::task::yield_now().await;
             }
+            Ok(())
         });
         // `biased` checks the lease before each poll of the work.
         let result = tokio::select! {
             biased;
             () = guard.lost() => Err(anyhow!("the lease was lost")),
-            _ = &mut shutdown => Ok(()),
             led = work.catch_unwind() => led.unwrap_or_else(|_| Err(anyhow!("a step panicked"))),
         };
-        println!("{name} steps down: {:?}", guard.release().await);
+        let is_cut_off = guard.is_lost() || result.as_ref().is_err_and(Error::is::<Elapsed>);
+        if is_cut_off {
+            println!("{name} steps down, and leaves its key to expire");
+            drop(guard);
+        } else {
+            println!("{name} steps down: {:?}", guard.release().await);
+        }
         let Err(error) = result else { return Ok(()) };
         eprintln!("{name} is a candidate again: {error}");
         // Keeps the loop from spinning if every step fails.
@@ -74,8 +82,7 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
     loop {
         // This `max_hold` renews the lease without warning about a long hold.
         let lock = locks.lock("leader", TTL).max_hold(Duration::MAX);
-        // The writes of a step are safe to land late, so a dropped leader need not block the next one.
-        match lock.wait(Duration::MAX).acquire(OnDrop::Release).await {
+        match lock.wait(Duration::MAX).acquire(OnDrop::Hold).await {
             Err(error) if error.is_unavailable() => eprintln!("cannot become the leader: {error}"),
             result => return result,
         }
@@ -83,9 +90,9 @@ async fn become_leader(locks: &LockManager) -> Result<LockGuard, LockError> {
     }
 }
 
-/// Replace this with the leader's work. A step can be dropped at any `.await`, so it must be safe to
-/// restart, must leave no task running, and each of its writes must be safe to land late. A step
-/// that finds no work should sleep briefly.
+/// Replace this with the leader's work. A timeout or a lost lease drops a step at any `.await`, so
+/// it must be safe to restart, must leave no task running, and each of its writes must be safe to
+/// land late. A step that finds no work should sleep briefly.
 ///
 /// Load progress, such as a cursor, in the step and not in `main`, because another node may have
 /// led in the meantime.

@@ -50,7 +50,7 @@ async fn one_node_leads_until_it_is_killed_or_stopped() {
     for signal in [Signal::TERM, Signal::INT] {
         let leader = take_leader(&mut nodes, 2).await;
         stop(&leader, signal).await;
-        leader.wait_for_line("steps down").await;
+        leader.wait_for_line("steps down: Released").await;
     }
     assert!(!server.exists("example:leader").await);
 }

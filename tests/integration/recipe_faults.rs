@@ -13,6 +13,7 @@ mod cache;
 mod commands;
 mod consumer;
 mod declined_card;
+mod deployment;
 mod fencing;
 mod harness;
 mod jobs;

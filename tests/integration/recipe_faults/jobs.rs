@@ -199,7 +199,7 @@ mod leader {
     fn one_leader_finishes_the_step_under_every_event() {
         let found = exceptions(Work::Restartable, async |_| {
             let node = Node::default();
-            node.until_idle(run_node(&node)).await
+            node.until_idle(run_node(&node, pending())).await
         });
         assert_eq!(found, []);
         assert_documented(RECIPES, include_str!("../recipes/leader.rs"));
@@ -209,7 +209,7 @@ mod leader {
     async fn step_outlasts_the_ttl() {
         assert_slow_work_runs_once(25, async |_| {
             let node = Node::default();
-            node.until_idle(run_node(&node)).await
+            node.until_idle(run_node(&node, pending())).await
         })
         .await;
     }
@@ -225,16 +225,21 @@ mod leader {
             .faults()
             .unwrap()
             .give_to("leader", "another", hour * 2);
-        assert!(timeout(hour, locks.scope(lead(&node))).await.is_err());
+        let leads = AtomicBool::new(false);
+        let call = lead(&node, &leads, pending::<()>());
+        assert!(timeout(hour, locks.scope(call)).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn node_pauses_after_a_failure() {
         let (folder, locks, node) = (tests::temp_dir(), LockManager::in_memory(), Node::default());
         prepare(folder.path(), Error);
-        timeout(Duration::from_millis(100), locks.scope(run_node(&node)))
-            .await
-            .unwrap_err();
+        timeout(
+            Duration::from_millis(100),
+            locks.scope(run_node(&node, pending())),
+        )
+        .await
+        .unwrap_err();
         assert_eq!(ledger().count("called"), 1);
     }
 
@@ -242,7 +247,9 @@ mod leader {
     async fn node_leads_again_after_a_panic() {
         let (folder, locks, node) = (tests::temp_dir(), LockManager::in_memory(), Node::default());
         prepare(folder.path(), Panic);
-        let reply = node.until_idle(locks.scope(run_node(&node))).await;
+        let reply = node
+            .until_idle(locks.scope(run_node(&node, pending())))
+            .await;
         assert_eq!((reply, ledger().count("called")), (Reply::Done, 2));
     }
 
@@ -281,8 +288,7 @@ mod leader_with_a_cursor {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Sends one of 60 events each second, and fails when it reaches `end`.
-    #[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX,
-                 on_lost = cancel, on_cancel = release)]
+    #[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX, on_lost = cancel)]
     async fn lead(
         sent: &RefCell<Vec<usize>>,
         load_time: Duration,

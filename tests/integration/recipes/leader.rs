@@ -1,21 +1,29 @@
 use futures_util::FutureExt;
 use lock_runtime::redis_lock;
-use std::{panic::AssertUnwindSafe, time::Duration};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::{future::Future, panic::AssertUnwindSafe, time::Duration};
 use tokio::time::{sleep, timeout};
 
-#[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX,
-             on_lost = cancel, on_cancel = release)]
-async fn lead(node: &Node) -> anyhow::Result<()> {
-    loop {
+#[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX, on_lost = cancel)]
+async fn lead(node: &Node, leads: &AtomicBool, stop: impl Future + Clone) -> anyhow::Result<()> {
+    leads.store(true, SeqCst);
+    while stop.clone().now_or_never().is_none() { // only between steps
         timeout(Duration::from_secs(30), node.do_one_step()).await??;
     }
+    Ok(())
 }
 
-async fn run_node(node: &Node) {
+async fn run_node(node: &Node, stop: impl Future<Output = ()> + Clone) {
     loop {
-        let led = AssertUnwindSafe(lead(node)).catch_unwind().await;
-        if let Err(error) = led.unwrap_or_else(|_| Err(anyhow::anyhow!("a step panicked"))) {
-            eprintln!("not the leader: {error}");
+        let leads = AtomicBool::new(false);
+        let mut call = Box::pin(AssertUnwindSafe(lead(node, &leads, stop.clone())).catch_unwind());
+        let led = tokio::select! {
+            led = &mut call => led,
+            () = stop.clone() => if leads.load(SeqCst) { call.await } else { return },
+        };
+        match led.unwrap_or_else(|_| Err(anyhow::anyhow!("a step panicked"))) {
+            Ok(()) => return,
+            Err(error) => eprintln!("not the leader: {error}"),
         }
         sleep(Duration::from_secs(1)).await;
     }

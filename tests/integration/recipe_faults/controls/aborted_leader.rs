@@ -1,0 +1,16 @@
+use lock_runtime::redis_lock;
+use std::time::Duration;
+
+#[redis_lock(key = "leader", ttl = "10s", renew, wait = Duration::MAX, on_cancel = release)]
+async fn lead(node: &Node) -> anyhow::Result<()> {
+    loop {
+        node.do_one_step().await?;
+    }
+}
+
+async fn run_node(node: &Node, stop: impl Future<Output = ()>) {
+    tokio::select! {
+        _ = lead(node) => {}
+        () = stop => {}
+    }
+}
