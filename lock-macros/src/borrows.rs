@@ -35,8 +35,9 @@ pub(crate) fn check(sig: &Signature, is_captured: impl Fn(&str) -> bool, errors:
                 arg,
                 format!(
                     "with `on_cancel = finish`, the body can outlive its caller, so the function must own its arguments \
-                     (`Send + 'static`), but `{name}` is borrowed. In a web service, remove the option and add \
-                     `locks.layer().finish_on_cancel()`, which works with any signature. Elsewhere, take {owned}"
+                     (`Send + 'static`), but `{name}` is borrowed: take {owned}. If only a web client's disconnect drops \
+                     this call, and no `timeout`, `select!` or `try_join` in the handler, you can instead remove the \
+                     option and add `locks.layer().finish_on_cancel()`, which works with any signature"
                 ),
             ));
         }

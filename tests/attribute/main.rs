@@ -17,6 +17,7 @@ pub mod outputs;
 pub mod pitfalls;
 pub mod reexport;
 pub mod returned_blocks;
+pub mod secrets;
 pub mod several_keys;
 pub mod shapes;
 pub mod templates;

@@ -199,7 +199,6 @@ async fn exercise_exclusive_locks(
 
     // Acquire multi-key locks, and retain their keys with `hold_after_ok` and `hold_at_least`.
     reserve(&locks).await.unwrap();
-    reserve(&locks).await.unwrap();
     let several = || locks.lock_all(["stock:a", "stock:b"], TTL).wait(PATIENCE);
     let guard = several()
         .hold_at_least(Duration::from_millis(20))

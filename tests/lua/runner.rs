@@ -110,7 +110,7 @@ impl Runner {
         let (mut set_up, mut tear_down) = (Vec::new(), Vec::new());
         for condition in &case.server {
             match condition.as_str() {
-                "dragonfly" | "migrating" => settings[condition] = true.into(),
+                "dragonfly" | "kvrocks" | "migrating" => settings[condition] = true.into(),
                 "out of memory" => {
                     set_up.push("CONFIG SET maxmemory 1".to_owned());
                     tear_down.push("CONFIG SET maxmemory 0");

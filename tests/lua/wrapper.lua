@@ -118,6 +118,9 @@ local function protected_call(...)
   if case.migrating and key and real.call('EXISTS', key) == 0 then
     return {err = 'ERR Script attempted to access a non local key in a cluster node'}
   end
+  if case.kvrocks and name == 'SET' and real.call('TYPE', key).ok ~= 'string' then
+    real.call('DEL', key)
+  end
   stretch_expiry(command)
   local reply = real.pcall(unpack(command, 1, command.n))
   if is_error(reply) then

@@ -30,16 +30,21 @@ impl SurvivingKeys {
         })
     }
 
-    /// Checks all keys in one round trip, and reports those that are not known to be gone.
+    /// Reports the keys that are not known to be gone.
     pub(crate) async fn report(mut self) {
-        let lease = &self.lease;
-        let checks = self.keys.iter().map(|key| async move {
-            let lock = lease.for_key(key);
-            let check = catch_panic(lease.manager.backend.check(&lock.target)).await;
+        self.keys = self.lease.keys_not_known_lost().await;
+    }
+}
+
+impl LeaseRef {
+    /// Checks each key separately, in one round trip.
+    pub(super) async fn keys_not_known_lost(&self) -> Vec<Arc<str>> {
+        let checks = self.target.keys.iter().map(|key| async move {
+            let lock = self.for_key(key);
+            let check = catch_panic(self.manager.backend.check(&lock.target)).await;
             check.ok().is_none_or(|it| it.held).then(|| Arc::clone(key))
         });
-        let surviving = join_all(checks).await;
-        self.keys = surviving.into_iter().flatten().collect();
+        join_all(checks).await.into_iter().flatten().collect()
     }
 }
 

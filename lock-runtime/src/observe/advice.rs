@@ -34,8 +34,9 @@ const RENEW: &str = "Work that can then outlast its ttl also needs `renew` and `
 const JOIN_ALL: &str =
     "Replace `try_join` with `join_all`, because a retried `try_join` can stay `Busy`";
 const LET_OUTER_FINISH: &str = "The locked function or request around it was dropped, so let that one finish, unless it is an endless loop";
-const RELEASE_GUARD: &str = "Call `release().await` wherever the writes have ended, but not after a `timeout` or `select!` has \
-     cut one off. Or use `run`, with any such timeout around it";
+const RELEASE_GUARD: &str = "The usual cause is a `?` or `return` between `acquire` and `release`. Call \
+     `release().await` wherever the writes have ended, but not after a `timeout` or `select!` has cut one off. Or use \
+     `run`, which releases after `?`, with any such timeout around it";
 
 impl StoppedWork {
     pub(super) fn cause(self, context: DropContext) -> String {
@@ -62,7 +63,7 @@ impl StoppedWork {
         };
         let (finish, release) = if site.has_template() {
             (
-                "write `on_cancel = finish` on this function",
+                "write `on_cancel = finish` on this function (with owned arguments, and `self: Arc<Self>` instead of `&self`)",
                 "If the body writes nothing, write `on_cancel = release`",
             )
         } else {
@@ -84,8 +85,7 @@ impl StoppedWork {
                 ". {LET_OUTER_FINISH}. Lock each step of such a loop in a function with `on_cancel = finish`. {release}"
             ),
             (Self::Call, Lost) => format!(". {release}"),
-            (Self::Guard, Alone) => format!(". {RELEASE_GUARD}. {ADD_LAYER}. {RENEW}"),
-            (Self::Guard, InsideLayer) => format!(". {RELEASE_GUARD}. {LAYER_ADVICE}"),
+            (Self::Guard, Alone | InsideLayer) => format!(". {RELEASE_GUARD}"),
             (Self::Guard, Enclosed) => format!(". {LET_OUTER_FINISH}"),
             (Self::Guard | Self::Reentered(_), Lost) => String::new(),
             (Self::Reentered(_), _) => format!(

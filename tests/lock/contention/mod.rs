@@ -5,6 +5,7 @@ mod bystanders;
 pub(crate) mod fairness;
 mod free_keys;
 mod handoff;
+mod late_handoff;
 mod unpolled_calls;
 mod wait_queue;
 mod waiting;

@@ -18,6 +18,7 @@ use self::program::{
 mod advice;
 mod guards;
 mod kept;
+mod lost;
 mod program;
 mod reentered;
 mod released;

@@ -2,6 +2,7 @@
 
 mod release_paths;
 mod shared_locks;
+mod waiting_duplicates;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

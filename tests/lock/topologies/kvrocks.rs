@@ -1,23 +1,74 @@
 //! The features that the manual promises on Kvrocks. `.ci/long servers -- kvrocks` runs these tests on
 //! that server, and they pass on Redis too.
 
-use lock_runtime::ReleaseOutcome;
+use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::events::Recorder;
 use tests::managers::patient;
-use tests::proxy::{Command, Flow, Proxy};
+use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::{RedisServer, version};
 
 use crate::connections::credential_refresh::{Identity, refresh_warnings};
 use crate::connections::line_breaks::{self, TWO_LINES, beside_a_held_lock};
 use crate::connections::own_reply::publish_to_subscribers;
 use crate::safety::conformance::{Managers, assert_exclusive_conformance};
-use crate::support::{expect_busy, lock_exclusive, two_processes};
+use crate::support::{TTL, expect_busy, lock_exclusive, two_processes};
 
 /// Guarantee 1, guarantee 3, guarantee 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusive_locks_pass_the_conformance_suite() {
     assert_exclusive_conformance(&Managers::on_one_server().await).await;
 }
+
+/// Guarantee 1: on Kvrocks, `SET NX` overwrites the sorted set of the readers.
+#[tokio::test]
+async fn reader_or_permit_holder_is_refused_or_keeps_a_writer_out() {
+    let (server, one, writer) = two_processes().await;
+    let on_connection = patient().build_on(server.connection().await);
+    let lazy = patient().connect_lazy(&server.url()).unwrap();
+    for locks in [one, on_connection, lazy] {
+        for lock in [
+            locks.lock("a", TTL).shared(),
+            locks.lock("a", TTL).permits(2).wait(TTL),
+            locks.lock_all(["a", "b"], TTL).shared(),
+        ] {
+            let result = lock.acquire(OnDrop::Release).await;
+            if version().starts_with("kvrocks") {
+                let error = result.unwrap_err();
+                assert_eq!(error.kind(), LockErrorKind::InvalidOption, "{error}");
+                assert!(error.to_string().contains("Kvrocks"), "{error}");
+                assert_eq!(server.keys("lock:*").await, [""; 0]);
+            } else {
+                expect_busy(lock_exclusive(&writer, "a").await);
+                result.unwrap().release().await;
+            }
+        }
+    }
+}
+
+/// Redis gives the reply of Kvrocks to the script's test of `SET NX`.
+#[tokio::test]
+async fn server_whose_set_nx_overwrites_readers_is_an_invalid_option() {
+    let server = RedisServer::start().await;
+    let proxy = Proxy::start(server.port());
+    let locks = patient().connect(&proxy.url()).await.unwrap();
+    proxy.every("EVAL", Fault::PrependToScript(OVERWRITING_SET));
+    proxy.every(
+        "EVALSHA",
+        Fault::Reply(b"-NOSCRIPT No matching script\r\n".into()),
+    );
+    let reader = locks.lock("a", TTL).shared().wait(TTL);
+    let error = reader.acquire(OnDrop::Release).await.unwrap_err();
+    assert_eq!(error.kind(), LockErrorKind::InvalidOption, "{error}");
+    assert!(!server.exists("lock:a").await);
+}
+
+const OVERWRITING_SET: &str = "
+    local real = redis
+    local redis = setmetatable({}, {__index = real})
+    function redis.pcall(name, ...)
+      return name == 'SET' and {ok = 'OK'} or real.pcall(name, ...)
+    end
+";
 
 /// Guarantee 14: Kvrocks sends messages as arrays, which look like replies.
 #[tokio::test]

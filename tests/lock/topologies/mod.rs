@@ -4,6 +4,7 @@
 mod cluster;
 mod cluster_faults;
 mod confirmation;
+mod delayed_request;
 mod distant_proxy;
 mod envoy_database;
 mod failover;

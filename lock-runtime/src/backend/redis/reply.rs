@@ -184,6 +184,16 @@ pub(crate) fn parse_holder(reply: &Value) -> Result<Released, StoreError> {
     }
 }
 
+/// Converts the failure of an acquire request, which may be the error of `shared_acquire.lua`.
+pub(super) fn acquire_error(failure: Failure) -> StoreError {
+    match failure {
+        Failure::Reply(error) if error.to_string().contains("SET NX overwrites a sorted set") => {
+            StoreError::overwrites_shared_locks()
+        }
+        failure => failure.into(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::mem::discriminant;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
@@ -89,4 +89,35 @@ async fn exhausted_bb8_pool_makes_the_lock_unavailable() {
             .is_unavailable()
     );
     assert!(!server.exists(KEY).await);
+}
+
+/// Guarantee 11: nothing would wait for the replicas on these connections.
+#[tokio::test]
+async fn replicas_with_a_user_supplied_connection_grant_no_lock() {
+    let server = RedisServer::start().await;
+    let connection = server.connection().await;
+    let replicated = || builder().replicas(2);
+    for locks in [
+        replicated().build_on(connection.clone()),
+        replicated().build_on_pool(move || std::future::ready(Ok::<_, !>(connection.clone()))),
+        replicated().build_on_pooled(deadpool(&server), async |pool| pool.get().await),
+    ] {
+        for lock in [
+            locks.lock("order:1", TTL),
+            locks.lock("order:1", TTL).shared().wait(PATIENCE),
+        ] {
+            let error = lock.acquire(OnDrop::Release).await.unwrap_err();
+            assert_eq!(error.kind(), LockErrorKind::InvalidOption);
+            assert!(error.to_string().contains(".replicas("), "{error}");
+        }
+    }
+    assert!(!server.exists(KEY).await);
+    let in_memory = replicated().build_in_memory();
+    in_memory
+        .lock("order:1", TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap()
+        .release()
+        .await;
 }

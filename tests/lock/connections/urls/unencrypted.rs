@@ -135,6 +135,29 @@ async fn tls_for_the_sentinels_alone_does_not_protect_the_primary() {
     .await;
 }
 
+/// ioredis uses TLS for any value of `tls`.
+#[tokio::test]
+async fn switch_that_makes_tls_optional_is_rejected() {
+    let queries = [
+        "tls=optional",
+        "tls=prefer",
+        "tls=allow",
+        "tls=ca",
+        "ssl=optional",
+        "TLS=Prefer",
+        "ssl=CERT_NONE",
+    ];
+    assert_rejected_everywhere(&queries.map(|query| (query, &["true or false"][..]))).await;
+    assert_rejected_everywhere(&[("timeout=5;tls=optional", &["rediss://"])]).await;
+    assert_accepted_everywhere(&[
+        "sslmode=prefer",
+        "sslmode=allow",
+        "tls=none",
+        "ssl=disabled",
+    ])
+    .await;
+}
+
 /// Follows the advice of the error.
 #[tokio::test]
 async fn tls_scheme_accepts_an_option_that_turns_verification_off() {

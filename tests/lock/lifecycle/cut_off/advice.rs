@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{LockError, LockManager, OnDrop, skip};
+use tests::events::Recorder;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tokio::sync::oneshot;
@@ -66,6 +67,37 @@ async fn finish_or_join_all_frees_the_other_article_of_a_failed_join() {
             assert_eq!(is_free(&locks, "a").await, frees, "{case:?}");
         }
     }
+}
+
+/// The layer cannot help, because the handler's own `timeout` drops the method.
+#[tokio::test(start_paused = true)]
+async fn method_that_a_handler_drops_finishes_once_it_owns_self() {
+    struct Shop(Duration);
+
+    impl Shop {
+        #[redis_lock(key = "borrowed", ttl = TTL)]
+        async fn borrowed(&self) -> Outcome {
+            work_for(self.0).await
+        }
+
+        #[redis_lock(key = "owned", ttl = TTL, on_cancel = finish)]
+        async fn owned(self: Arc<Self>) -> Outcome {
+            work_for(self.0).await
+        }
+    }
+
+    let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+    let handler = async {
+        let shop = Arc::new(Shop(2 * SECOND));
+        timeout(SECOND, shop.borrowed()).await.unwrap_err();
+        timeout(SECOND, shop.owned()).await.unwrap_err();
+        Ok(())
+    };
+    protect(&locks, handler.boxed()).await.unwrap();
+    sleep(2 * SECOND).await;
+    assert!(!is_free(&locks, "borrowed").await && is_free(&locks, "owned").await);
+    let warning = recorder.wait_for(|it| it.field("outcome") == "body_cancelled");
+    assert!(warning.await.message.contains("`self: Arc<Self>`"));
 }
 
 #[tokio::test(start_paused = true)]

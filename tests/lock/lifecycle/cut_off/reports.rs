@@ -92,8 +92,12 @@ async fn guard_with_hold_is_logged_with_advice_that_suits_a_guard() {
     drop(guard.await.unwrap());
     assert_reported(&recorder, &[("body_cancelled", "guard", ttl_minus(0))]);
     let message = &warnings(&recorder)[0].message;
-    let names = ["`release().await`", "`run`", "release_on_cancel"];
-    assert_eq!(names.map(|it| message.contains(it)), [true, true, false]);
+    for name in ["`?`", "`release().await`", "`run`"] {
+        assert!(message.contains(name), "{message}");
+    }
+    for name in ["release_on_cancel", "finish_on_cancel"] {
+        assert!(!message.contains(name), "{message}");
+    }
 }
 
 /// The caller extends the lease after the drop, so an earlier event would give too short a time.

@@ -4,6 +4,7 @@
 -- ARGV: token, ttl in ms, maximum number of holders or 0 for no limit, 0, then any number of abandoned tokens.
 -- Returns {0, 0} if granted. Otherwise returns {index of a held key, ms until a retry makes sense or a negative number},
 -- followed by the length and the first 2048 bytes of a string value, or by the type of a value that is not a lock.
+-- Returns an error if the server would let a writer overwrite the key.
 local now = now_ms()
 local limit = tonumber(ARGV[3])
 
@@ -15,7 +16,7 @@ local function held(reply)
 end
 
 -- Abandoned tokens are removed only if the lock is granted, because one of them may be the caller's reservation.
-local abandoned, replaced = {}, {}
+local abandoned, replaced, new_key = {}, {}
 for at = 5, #ARGV do
   abandoned[ARGV[at]] = true
 end
@@ -44,6 +45,7 @@ for i, key in ipairs(KEYS) do
   elseif kind ~= 'none' then
     return held({i, redis.call('PTTL', key), kind})
   end
+  new_key = new_key or kind ~= 'zset' and key
 end
 for _, key in ipairs(replaced) do
   redis.call('DEL', key)
@@ -56,6 +58,12 @@ for _, key in ipairs(KEYS) do
   local expiry = redis.call('ZSCORE', key, ARGV[1])
   if not expiry or tonumber(expiry) < now + ARGV[2] then
     redis.call('ZADD', key, ms(now + ARGV[2]), ARGV[1])
+  end
+  -- The SET NX of Kvrocks overwrites a key of another type. This test destroys the set there, so it must have no other member.
+  local test = key == new_key and redis.pcall('SET', key, '', 'NX', 'PX', '1')
+  if test and test.ok then
+    redis.call('DEL', key)
+    return redis.error_reply('ERR SET NX overwrites a sorted set')
   end
   if #ARGV > 4 then
     redis.pcall('ZREM', key, unpack(ARGV, 5))

@@ -6,7 +6,7 @@
 use ::redis::{ConnectionAddr, ConnectionInfo};
 use percent_encoding::percent_decode_str;
 
-use super::foreign::{Encryption, Foreign, is_off, normalize};
+use super::foreign::{Encryption, Foreign, is_false, normalize};
 use super::{Kind, configuration, percent_decode};
 use crate::types::error::StoreError;
 
@@ -135,7 +135,7 @@ impl Query {
             }
             "ssl" | "tls" if !is_tls_scheme => set(
                 &mut data.tls,
-                !is_off(&value) && boolean(name, &value)?,
+                !is_false(&value) && boolean(name, &value)?,
                 name,
             ),
             "user" | "username" => set(&mut data.user, percent_decode(&raw)?, name),
