@@ -67,7 +67,8 @@ def check(editor: Editor, source: str) -> bool:
     differences = {definition: 0, hover: 0}
     for (query, name), found in locked.items():
         bare = query(editor, name)
-        assert bare, f"{name} is unknown in the bare function"
+        # rust-analyzer shows a hover for a primitive type, but no definition.
+        assert bare or (query, name.text) == (definition, "u64"), f"{name} is unknown in the bare function"
         if found != bare:
             differences[query] += 1
             print(f"functions.rs:{name.line + 1}: {query.__name__} of `{name.text}`")
