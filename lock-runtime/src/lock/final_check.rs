@@ -65,8 +65,8 @@ impl Drop for FinalCheck {
 }
 
 impl Check {
-    /// Reports a loss as a release does, and then the keys that stay. It reports nothing before its
-    /// last `await`, so it can be started again.
+    /// Reports a lost lock in the same way as a release, and then the keys that remain in Redis.
+    /// Nothing is reported before the last `await`, so a cancelled check can be run again.
     async fn run(&self) {
         let lease = &self.lease;
         let mut kept = lease.target.keys.to_vec();
