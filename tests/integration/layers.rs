@@ -9,7 +9,7 @@ use std::path::Path;
 const LAYERS: [&[&str]; 8] = [
     &["util"],
     &["types"],
-    &["client"],
+    &["client", "waiting"],
     &["backend"],
     &["local_queue", "observe"],
     &["lock"],

@@ -1,15 +1,15 @@
 //! The wait queue that writers, readers and permit holders share.
 //!
-//! **Modelled:** reservations in a string or a sorted set, and their expiry; open hand-offs; late
-//! claims and duplicate requests; waiters that stall, die or give up; which waiters are told when to retry;
+//! **Modelled:** reservations in a string or a sorted set, and their expiry; open hand-offs; a turn
+//! that a writer passes on, and its next caller's request; late claims and duplicate requests; waiters that stall, die or give up; which waiters are told when to retry;
 //! fencing tokens; clients that do not queue; holders whose ACL denies sorted sets. A waiter whose
 //! deadline has passed counts as dead. A call without `wait` is modelled as a request followed by
 //! leaving the queue.
 //!
 //! **Left out:** clock drift and messages in flight, which `handoff.rs` covers. Here a request and
 //! its reply are one step, and any time can pass between steps. A multi-key call acquires like a
-//! client that does not queue. Also left out: several callers in one process, lease extension, and
-//! the timed free window.
+//! client that does not queue. Also left out: the length of a turn, hand-offs within a process,
+//! lease extension, and the timed free window.
 //!
 //! **Bounds:** four processes (five with `MODEL=long`), two permits, one dead process at a time,
 //! any number of acquisitions, unbounded time.
@@ -102,6 +102,10 @@ enum Variant {
     OpenHandOffIsSilent,
     /// A reader gets an open hand-off too.
     OpenToReaders,
+    /// A release that passes the turn on does not tell the first waiter to retry.
+    PassedTurnIsSilent,
+    /// The request that follows such a release assumes that the lock is still free.
+    TurnKeepsLock,
     /// A waiter retries only if it is told when to, and never polls.
     NoFallbackRetry,
 }
@@ -148,6 +152,8 @@ enum Stage {
     Running {
         lease: Ticks,
     },
+    /// A release has passed the turn to the next caller, which may never send its request.
+    InTurn,
     /// The process has died. Once the server has no member or queue entry for it, it becomes `Idle`
     /// and represents a new process.
     Dead,
@@ -162,6 +168,8 @@ enum Step {
     Release(usize),
     /// A writer's body ends, and it reserves nothing if the first waiter is a writer too.
     ReleaseOpenly(usize),
+    /// A writer's body ends, and it leaves the lock free for the next caller of its process.
+    PassTurn(usize),
     Die(usize),
 }
 
@@ -235,6 +243,18 @@ impl<const N: usize> State<N> {
     fn dequeue(&mut self, at: usize) {
         self.queue.retain(|waiter| *waiter != at);
         self.give_up_position(at);
+    }
+
+    /// Releases without a reservation, and tells the `first` live waiter to retry.
+    fn leave_free(&mut self, at: usize, first: usize, is_silent: bool) {
+        self.remove(at);
+        self.end_acquisition(at, Stage::Idle);
+        while self.queue[0] != first {
+            self.dequeue(self.queue[0]);
+        }
+        if !is_silent {
+            self.stages[first] = Stage::Watching { retry_in: 0 };
+        }
     }
 
     fn reserve(&mut self, at: usize, as_string: bool) {
@@ -376,6 +396,11 @@ impl<const N: usize> WaitQueue<N> {
             }
             return;
         }
+        if state.stages[at] == Stage::InTurn
+            && (state.is_free() || self.variant == Variant::TurnKeepsLock)
+        {
+            return self.grant(state, at);
+        }
         if state.members[at].is_none() && !state.queue.contains(&at) {
             state.arrived_after[at] =
                 std::array::from_fn(|other| state.live_entries().any(|it| it == other));
@@ -447,13 +472,15 @@ impl<const N: usize> WaitQueue<N> {
         let Some(first) = first else {
             return self.release(state, at);
         };
-        state.remove(at);
-        state.end_acquisition(at, Stage::Idle);
-        while state.queue[0] != first {
-            state.dequeue(state.queue[0]);
-        }
-        if self.variant != Variant::OpenHandOffIsSilent {
-            state.stages[first] = Stage::Watching { retry_in: 0 };
+        let is_silent = self.variant == Variant::OpenHandOffIsSilent;
+        state.leave_free(at, first, is_silent);
+    }
+
+    fn pass_turn(&self, state: &mut State<N>, at: usize) {
+        let first = state.live_entries().next();
+        if let Some(first) = first.filter(|_| self.clients[at] == WRITER && state.has_grant(at)) {
+            state.leave_free(at, first, self.variant == Variant::PassedTurnIsSilent);
+            state.stages[at] = Stage::InTurn;
         }
     }
 
@@ -481,6 +508,7 @@ impl<const N: usize> WaitQueue<N> {
             Step::Acquire(at) => self.acquire(state, at),
             Step::Release(at) => self.release(state, at),
             Step::ReleaseOpenly(at) => self.release_openly(state, at),
+            Step::PassTurn(at) => self.pass_turn(state, at),
             Step::Die(at) => state.end_acquisition(at, Stage::Dead),
         }
         for at in 0..N {
@@ -667,7 +695,11 @@ impl<const N: usize> Model for WaitQueue<N> {
                 steps.push(Step::Acquire(at));
             }
             if *stage != Stage::Idle {
-                steps.extend([Step::Release(at), Step::ReleaseOpenly(at)]);
+                steps.extend([
+                    Step::Release(at),
+                    Step::ReleaseOpenly(at),
+                    Step::PassTurn(at),
+                ]);
                 steps.extend((!state.stages.contains(&Stage::Dead)).then_some(Step::Die(at)));
             }
         }
@@ -815,6 +847,8 @@ fn checker_rejects_each_broken_protocol() {
         (Variant::TellsKeyExpiry, readers, PROMPT_PROGRESS),
         (Variant::OpenHandOffIsSilent, readers, PROMPT_PROGRESS),
         (Variant::OpenToReaders, readers, READERS_TOGETHER),
+        (Variant::PassedTurnIsSilent, readers, PROMPT_PROGRESS),
+        (Variant::TurnKeepsLock, readers, WRITER_ALONE),
         (Variant::NoFallbackRetry, readers, PROGRESS),
     ] {
         breaks(

@@ -7,6 +7,7 @@ a body counts as running from its "started" line until this script tells it to f
 import itertools
 import os
 import queue
+import signal
 import socket
 import subprocess
 import tempfile
@@ -319,6 +320,41 @@ class RollingDeployment(unittest.TestCase):
         self.new.process.kill()
         reader.starts().finish()
         reading.finish()
+
+    def backlog(self, worker: Worker, mode: str, wait: float, waited: float) -> list[Call]:
+        """Returns three calls of one process, of which the first has just begun a turn."""
+        holder = worker.call(mode, "a").starts()
+        calls = []
+        for _ in range(3):
+            calls.append(worker.call(mode, "a", wait=wait))
+            calls[-1].keeps_waiting(waited / 3)
+        holder.finish()
+        return calls
+
+    def test_a_waiter_of_the_previous_release_limits_a_long_turn(self) -> None:
+        first, second, third = self.backlog(self.new, "plain", wait=12, waited=4.8)
+        first.starts()
+        waiter = self.queue_up(self.old, "plain")
+        waiter.keeps_waiting(0.15)
+        first.finish()
+        self.assertEqual(serve([waiter, second, third])[0], 0)
+
+    def test_a_process_that_stops_within_its_turn_does_not_block_the_other_version(self) -> None:
+        for (holder, other), stop in itertools.product(self.directions, [signal.SIGKILL, signal.SIGSTOP]):
+            (stopped,) = self.start_each(holder)
+            first, second, third = self.backlog(stopped, "renew", wait=PATIENCE, waited=0.6)
+            first.starts().finish()
+            second.starts()
+            waiter = self.queue_up(other, "plain")
+            stopped.process.send_signal(stop)
+            waiter.starts()
+            if stop == signal.SIGSTOP:
+                stopped.process.send_signal(signal.SIGCONT)
+                second.finish()
+                third.keeps_waiting(0.2)
+            waiter.finish()
+            if stop == signal.SIGSTOP:
+                third.starts().finish()
 
     def test_retained_keys_are_honoured(self):
         for (holder, other), mode in itertools.product(self.directions, ["hold_at_least", "hold_after_ok"]):

@@ -31,7 +31,7 @@ const QUEUE: &str = "queue:{lock:order:1}";
 /// The response timeout for managers that must detect an unresponsive connection. A manager retries
 /// on another connection after a third of this timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest time for which a process may pass a lock among its own callers.
+/// The longest time for which a process may pass a lock among callers that have only begun to wait.
 const LONGEST_TURN: Duration = Duration::from_millis(120);
 /// The interval at which a busy lock is left free for clients that do not queue.
 const FREE_WINDOW_INTERVAL_MS: u128 = 173;

@@ -8,6 +8,7 @@ mod preemption;
 mod requests;
 mod shared_callers;
 mod try_only_callers;
+mod turns;
 
 use std::collections::BTreeMap;
 
@@ -154,6 +155,10 @@ fn waiting() -> Caller {
         is_returning: false,
         has_several_keys: false,
         wait,
+        span: WaitSpan {
+            began: Instant::now(),
+            wait: Duration::MAX,
+        },
         timeout: TIMEOUT,
         id: None,
     }

@@ -37,7 +37,7 @@ const SHORTEST_QUEUED_WAIT: Duration = Duration::from_millis(500);
 /// time for which the call has been overdue, but at least this.
 const LEAST_PATIENCE: Duration = Duration::from_millis(300);
 /// A reservation lasts no longer. The call does not queue at all behind a holder that it has seen
-/// for this time.
+/// for this time, or for nearly half of its `wait`: such a holder is *long*.
 const MOST_PATIENCE: Duration = Duration::from_millis(900);
 
 /// The progress of one call towards the server queue.
@@ -56,6 +56,9 @@ pub(super) struct Overdue<'a> {
 enum Sent {
     Ordinary,
     Overdue,
+    /// An ordinary request between those of an overdue call. Its reply names only one holder, and
+    /// must not replace the others.
+    Poll,
 }
 
 impl<'a> Overdue<'a> {
@@ -119,33 +122,47 @@ impl<'a> Overdue<'a> {
         enter(manager, &manager.overdue, request, saved).await
     }
 
-    /// Call this before a request. Returns its slow holders if the call is overdue.
-    pub(super) fn on_send(&mut self) -> Option<SlowHolders> {
+    /// Call this before a request. Returns its slow holders if it uses the server queue.
+    ///
+    /// The queue script costs Redis several times as much as an ordinary request. So an overdue call
+    /// without an entry does not use it for a poll, or while it knows that it cannot queue.
+    pub(super) fn on_send(&mut self, is_poll: bool) -> Option<SlowHolders> {
         let now = self.has_moved.then(Instant::now)?;
-        let is_due = self.due_at().is_some_and(|at| at <= now);
-        *self.last_request.as_mut()? = if is_due {
-            Sent::Overdue
-        } else {
-            Sent::Ordinary
+        let has_been_overdue = self.last_request? != Sent::Ordinary;
+        let sent = match self.joins_at(now) {
+            _ if has_been_overdue && is_poll && !self.is_queued => Sent::Poll,
+            Some(at) if at <= now => Sent::Overdue,
+            _ => Sent::Ordinary,
         };
-        is_due.then(|| self.holders.slow(now))
+        self.last_request = Some(sent);
+        (sent == Sent::Overdue).then(|| self.holders.slow(now))
+    }
+
+    /// Returns from when the call's requests use the server queue. It could not join that behind a
+    /// long holder, so it keeps sending ordinary requests for as long as they name one.
+    fn joins_at(&self, now: Instant) -> Option<Instant> {
+        let at = self.due_at()?;
+        let is_ordinary = self.last_request == Some(Sent::Ordinary);
+        (!(is_ordinary && self.holders.has_long(now.max(at)))).then_some(at)
     }
 
     pub(super) fn on_held(&mut self, watch: &Watch) {
         self.last_request.get_or_insert(Sent::Ordinary);
         self.is_queued = self.has_moved && watch.is_queued;
-        if let Some(due_at) = self.due_at() {
-            self.holders.note(watch, due_at, Instant::now());
+        if self.last_request != Some(Sent::Poll)
+            && let Some(due_at) = self.due_at()
+        {
+            let long_after = MOST_PATIENCE.min(self.request.options.wait / 20 * 9);
+            self.holders.note(watch, due_at, long_after, Instant::now());
         }
     }
 
     /// Returns when the call has to send a request even if no key changes: when it becomes overdue,
     /// or when a holder becomes slow, so that it gives up its reservations.
     pub(super) fn next_request(&self) -> Option<Instant> {
-        if self.last_request == Some(Sent::Overdue) {
-            self.holders.next_slow_at().filter(|_| self.is_queued)
-        } else {
-            self.due_at()
+        match self.last_request {
+            None | Some(Sent::Ordinary) => self.joins_at(Instant::now()),
+            Some(_) => self.holders.next_slow_at().filter(|_| self.is_queued),
         }
     }
 }
@@ -164,11 +181,12 @@ struct Holders {
 struct Sighting {
     first_seen_at: Instant,
     slow_at: Instant,
+    long_at: Instant,
 }
 
 impl Holders {
     /// Records the holders in a reply. A holder is slow from the start if its age is unknown.
-    fn note(&mut self, watch: &Watch, due_at: Instant, now: Instant) {
+    fn note(&mut self, watch: &Watch, due_at: Instant, long_after: Duration, now: Instant) {
         let patience = if self.are_all {
             (now.saturating_duration_since(due_at) / 2).clamp(LEAST_PATIENCE, MOST_PATIENCE)
         } else {
@@ -177,6 +195,7 @@ impl Holders {
         let new = Sighting {
             first_seen_at: now,
             slow_at: now + patience,
+            long_at: now + long_after,
         };
         self.are_all = !watch.holders.is_empty();
         let blocker = watch.holder.iter().filter(|_| !self.are_all);
@@ -186,6 +205,10 @@ impl Holders {
         self.by_value = values
             .map(|value| (value.to_vec(), sighting(value)))
             .collect();
+    }
+
+    fn has_long(&self, now: Instant) -> bool {
+        self.by_value.values().any(|it| it.long_at <= now)
     }
 
     /// Returns when the call's patience with a holder next ends, counted from the last request.
@@ -204,7 +227,7 @@ impl Holders {
         };
         SlowHolders {
             slow: those(&|it| it.slow_at <= now),
-            long: those(&|it| it.first_seen_at + MOST_PATIENCE <= now),
+            long: those(&|it| it.long_at <= now),
         }
     }
 }

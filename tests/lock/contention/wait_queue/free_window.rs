@@ -122,7 +122,7 @@ async fn caller_that_wins_the_gap_reserves_the_lock_for_the_first_waiter() {
         let monitor = Monitor::attach(scene.node);
         scene.resume_first();
         monitor
-            .wait_for(|command| command.is("PUBLISH") && command.args[2].ends_with(winner.token()))
+            .wait_for(|command| command.is("PUBLISH") && command.args[2].contains(winner.token()))
             .await;
         let later = scene.waiter(request(&scene.holder)).await;
         receive_notifications(&scene.other).await;

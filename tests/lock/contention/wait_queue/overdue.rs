@@ -142,9 +142,8 @@ async fn call_sends_no_requests_behind_a_long_exclusive_holder() {
     let two = Processes::<2>::patient().await;
     let held = hold(two.locks[0].lock(A, TTL * 10)).await;
     let overdue = tokio::spawn(cart(&two.locks[1]).acquire(OnDrop::Release));
-    two.proxies[1]
-        .wait_for_where(|command| command.words().iter().any(|word| word == "long"))
-        .await;
+    let is_request = |command: &tests::proxy::Command| command.is_script_on(&format!("lock:{A}"));
+    two.proxies[1].wait_for_where(is_request).await;
     let _frozen = crate::support::freeze_clock();
     two.receive_notifications(1).await;
     two.proxies[1].take_commands();
@@ -153,9 +152,13 @@ async fn call_sends_no_requests_behind_a_long_exclusive_holder() {
         two.receive_notifications(1).await;
     }
     let sent = two.proxies[1].take_commands();
-    let is_request = |command: &&tests::proxy::Command| command.is_script_on(&format!("lock:{A}"));
-    // The last request may have to upload the script, or be repeated after the call has left the queue.
-    assert!(sent.iter().filter(is_request).count() <= 2, "{sent:?}");
+    // One request watches the key, and one follows the move to the second local queue.
+    assert!(
+        sent.iter().filter(|it| is_request(it)).count() <= 2,
+        "{sent:?}"
+    );
+    let queue = format!("queue:lock:{A}");
+    assert!(!sent.iter().any(|command| command.is_script_on(&queue)));
     assert_eq!(entries(&two.server, A, 2).await, 0);
     tokio::time::resume();
     release(held).await;
@@ -182,24 +185,23 @@ async fn only_one_of_two_overdue_calls_queues_and_both_are_served() {
 
 /// Otherwise a stream of multi-key calls would starve a single-key waiter that is farther away.
 #[tokio::test]
-async fn every_fourth_contended_release_reserves_a_key_for_its_waiter() {
+async fn every_contended_release_reserves_a_key_for_its_waiter() {
     let two = Processes::<2>::patient().await;
-    let mut has_reserved = Vec::new();
-    for _ in 0..5 {
-        // A release without waiters does not count.
-        release(hold(cart(&two.locks[0])).await).await;
+    let monitor = Monitor::attach(&two.server);
+    for _ in 0..4 {
         let held = hold(cart(&two.locks[0])).await;
         let single = two.locks[1].lock(A, TTL).wait(PATIENCE * 6);
         let waiter = join(&two.server, single, 1).await;
         two.receive_notifications(0).await;
-        two.proxies[0].take_commands();
         release(held).await;
-        let sent = two.proxies[0].take_commands();
-        let queue = format!("queue:lock:{A}");
-        has_reserved.push(sent.iter().any(|command| command.is_script_on(&queue)));
-        release(granted(waiter).await).await;
+        let guard = granted(waiter).await;
+        let reservation = format!("{} reserved exclusive 1", guard.token());
+        let reserves = |command: &Executed| {
+            command.is("SET") && command.args[1..3] == [format!("lock:{A}"), reservation.clone()]
+        };
+        assert!(monitor.settled().await.iter().any(reserves));
+        release(guard).await;
     }
-    assert_eq!(has_reserved, [true, false, false, false, true]);
 }
 
 #[redis_lock(key = "{shop}a", key = "{shop}b", ttl = "10m", wait = "1m", hold_at_least = "5m", manager = locks)]

@@ -27,7 +27,7 @@ async fn waiter_gets_the_lock_if_the_holder_releases_before_learning_of_it() {
     two.proxies[0].replies(Flow::Hold);
     let waiter = tokio::spawn(take(1));
     monitor
-        .wait_for(|seen| seen.is("PUBLISH") && seen.args[2] == held.token())
+        .wait_for(|seen| seen.is("PUBLISH") && seen.args[2].starts_with(held.token()))
         .await;
     two.receive_notifications(1).await;
     let releasing = tokio::spawn(release(held));

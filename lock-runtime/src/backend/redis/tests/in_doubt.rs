@@ -73,7 +73,7 @@ async fn handoff_grants_the_lock_only_if_redis_confirms_it() {
         let (mut server, backend) = Scripted::start(one_server).await;
         let (holder, in_doubt) = (target("a"), InDoubt::default());
         let next = LockTarget::exclusive("a", "next", TIMEOUT);
-        let handoff = backend.hand_off(&holder, &next, &in_doubt);
+        let handoff = backend.hand_off(&holder, &next, AcquireOptions::default(), &in_doubt);
         let HandoffReply { released, next } = server.plays(steps, handoff).await.unwrap();
         assert_eq!(next.is_some(), is_granted, "{steps:?}");
         let released = format!("{released:?}");

@@ -97,7 +97,7 @@ async fn handoff_is_replayed_as_the_release_of_the_previous_holder() {
     let (mut server, backend) = Scripted::start(node_with_a_log).await;
     let (holder, in_doubt) = (target("a"), InDoubt::default());
     let next = LockTarget::exclusive("a", "next", TIMEOUT);
-    let handoff = backend.hand_off(&holder, &next, &in_doubt);
+    let handoff = backend.hand_off(&holder, &next, AcquireOptions::default(), &in_doubt);
     server.plays(&[Replies(":1")], handoff).await.unwrap();
     assert_eq!(replayed(&backend, &holder).target.token, holder.token);
 }
@@ -111,7 +111,7 @@ async fn fenced_handoff_only_releases_if_the_queue_is_unusable() {
         fence: Some(TIMEOUT),
         ..LockTarget::exclusive("a", "next", TIMEOUT)
     };
-    let handoff = backend.hand_off(&holder, &next, &in_doubt);
+    let handoff = backend.hand_off(&holder, &next, AcquireOptions::default(), &in_doubt);
     let reply = server.plays(&[Replies(":1")], handoff).await.unwrap();
     assert!(reply.next.is_none());
     assert_eq!(server.last_argument, *holder.token);

@@ -128,7 +128,7 @@ fn queued_behind(holders: &[&str]) -> Watch {
 
 /// Returns the slow and the long holders of a request that is sent now.
 fn named(overdue: &mut Overdue<'_>) -> [String; 2] {
-    let SlowHolders { slow, long } = overdue.on_send().unwrap();
+    let SlowHolders { slow, long } = overdue.on_send(false).unwrap();
     [slow, long].map(|mut values| {
         values.sort();
         String::from_utf8(values.concat()).unwrap()
@@ -164,22 +164,59 @@ async fn patience_with_a_new_holder_grows_with_the_wait() {
     }
 }
 
-/// Guarantee 10: an entry costs a request every second.
+/// Returns the reply to an ordinary request.
+fn held_by(holder: &str) -> Watch {
+    Watch {
+        holder: Some(Box::new(Holder::new(holder, None))),
+        ..Watch::default()
+    }
+}
+
+/// Guarantee 10: an entry costs a request every second, and the queue script several ordinary ones.
 #[tokio::test(start_paused = true)]
-async fn holder_that_has_blocked_the_call_from_the_start_is_long() {
+async fn holder_that_has_blocked_the_call_for_900_ms_is_long() {
+    for has_queued in [false, true] {
+        let (_, manager) = Scripted::with_queue_support(QUEUES_OVERDUE, &[]);
+        let request = request(&["a", "b"], TTL);
+        let mut overdue = Overdue::new(&manager, &request);
+        advance(MS * 101).await;
+        overdue.on_held(&held_by("F kept"));
+        advance(MS * 899).await;
+        let _guard = overdue.enter(None).await.unwrap();
+        if has_queued {
+            assert_eq!(named(&mut overdue), ["F kept", ""]);
+            advance(MS).await;
+            assert_eq!(named(&mut overdue), ["F kept", "F kept"]);
+        } else {
+            advance(MS).await;
+            assert_eq!(
+                (overdue.on_send(false), overdue.next_request()),
+                (None, None)
+            );
+        }
+        overdue.on_held(&held_by("G"));
+        assert_eq!(named(&mut overdue), ["G", ""]);
+    }
+}
+
+/// Guarantee 10: a call that a rival keeps out of the queues polls many times for each holder.
+#[tokio::test(start_paused = true)]
+async fn overdue_call_without_an_entry_polls_with_ordinary_requests() {
     let (_, manager) = Scripted::with_queue_support(QUEUES_OVERDUE, &[]);
     let request = request(&["a", "b"], TTL);
     let mut overdue = Overdue::new(&manager, &request);
-    advance(MS * 101).await;
-    overdue.on_held(&Watch {
-        holder: Some(Box::new(Holder::new("F kept", None))),
-        ..Watch::default()
-    });
-    advance(MS * 899).await;
+    advance(MS * 1_000).await;
     let _guard = overdue.enter(None).await.unwrap();
-    assert_eq!(named(&mut overdue), ["F kept", ""]);
-    advance(MS).await;
-    assert_eq!(named(&mut overdue), ["F kept", "F kept"]);
-    overdue.on_held(&queued_behind(&["G"]));
-    assert_eq!(named(&mut overdue), ["G", ""]);
+    overdue.on_held(&held_by("F"));
+    assert!(overdue.on_send(true).is_some(), "the first request joins");
+    overdue.on_held(&Watch {
+        is_queued: false,
+        ..queued_behind(&["F", "G"])
+    });
+    assert_eq!(overdue.on_send(true), None);
+    overdue.on_held(&held_by("F"));
+    assert_eq!(overdue.next_request(), None);
+    assert_eq!(named(&mut overdue), ["FG", ""], "a poll forgets no holder");
+    overdue.on_held(&queued_behind(&["F", "G"]));
+    assert!(overdue.on_send(true).is_some());
 }

@@ -1,0 +1,94 @@
+//! How much of its `wait` a caller has used, and what its process tells other processes about that.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::types::request::Request;
+
+/// A shorter `wait` could end behind the full turns of a few processes.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+/// How long the waiters of a process let the turn of another process last. The most urgent waiter
+/// counts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    /// The waiter has used less than half of its `wait`.
+    Slack,
+    /// It has used more. This is also assumed of a waiter that reports nothing.
+    #[default]
+    NoSlack,
+    /// Its whole `wait` is shorter than [`SHORT_WAIT`].
+    ShortWait,
+}
+
+/// When a call began, and for how long it may wait.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WaitSpan {
+    pub(crate) began: Instant,
+    pub(crate) wait: Duration,
+}
+
+impl WaitSpan {
+    pub(crate) fn of(request: &Request) -> Self {
+        Self {
+            began: request.created,
+            wait: request.options.wait,
+        }
+    }
+
+    pub(crate) fn is_short(self) -> bool {
+        self.wait < SHORT_WAIT
+    }
+
+    /// Returns when the call stops having [slack](Urgency::Slack), or `None` for never.
+    pub(crate) fn slack_ends(self) -> Option<Instant> {
+        if self.is_short() {
+            return Some(self.began);
+        }
+        self.began.checked_add(self.wait / 2)
+    }
+
+    pub(crate) fn urgency(self, now: Instant) -> Urgency {
+        Urgency::of(self.is_short(), self.slack_ends(), now)
+    }
+
+    /// Returns `true` if the call has used a quarter of its `wait`, which lengthens the turn of its
+    /// own process.
+    pub(crate) fn is_pressed(self, now: Instant) -> bool {
+        now.saturating_duration_since(self.began) > self.wait / 4
+    }
+}
+
+impl Urgency {
+    /// Returns the urgency of some waiters, whose least slack ends at `slack_ends`.
+    pub(crate) fn of(has_short_wait: bool, slack_ends: Option<Instant>, now: Instant) -> Self {
+        if has_short_wait {
+            Self::ShortWait
+        } else if slack_ends.is_some_and(|at| at <= now) {
+            Self::NoSlack
+        } else {
+            Self::Slack
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caller_has_slack_for_half_of_a_wait_of_at_least_a_second() {
+        let ms = Duration::from_millis;
+        for (wait, waited, expected) in [
+            (ms(999), 0, Urgency::ShortWait),
+            (ms(1_000), 499, Urgency::Slack),
+            (ms(1_000), 500, Urgency::NoSlack),
+            (Duration::MAX, 60_000, Urgency::Slack),
+        ] {
+            let began = Instant::now();
+            let urgency = WaitSpan { began, wait }.urgency(began + ms(waited));
+            assert_eq!(urgency, expected, "{waited} ms of {wait:?}");
+        }
+    }
+}
