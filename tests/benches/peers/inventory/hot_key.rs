@@ -6,14 +6,12 @@ use std::time::Duration;
 use tests::measure::Table;
 
 use super::deployment::Case;
-use super::locks::{Interface, Kind};
+use super::locks::{Interface, Kind, QUICK_PAUSE_MS};
 use super::sale::{self, Totals};
 use crate::Bench;
 
 const WINDOW: Duration = Duration::from_secs(30);
 const LOAD: u32 = 85;
-/// The hand-written lock polls every 5 ms on average.
-const PAUSE_MS: (u64, u64) = (3, 7);
 
 pub(super) static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
     let mut cases = Vec::new();
@@ -27,7 +25,7 @@ pub(super) static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         for body_ms in [5, 20, 50] {
             let name = format!("wait-{name}-{body_ms}ms");
             let mut case = sale::at_load(name, LOAD, body_ms, sale::single);
-            case.deployment = case.deployment.with_pauses(PAUSE_MS, PAUSE_MS);
+            case.deployment = case.deployment.with_pauses(QUICK_PAUSE_MS, QUICK_PAUSE_MS);
             case.deployment.interface = interface;
             cases.push(case);
         }
@@ -58,7 +56,7 @@ pub(super) fn compare(bench: &Bench, cases: &[Case]) {
         "The flash sale with single keys at {LOAD}% load. The hand-written lock retries after {} to {} ms, and numbers in \
          brackets after a wait are ratios to it. An idle time is that between two bodies, if the second was waiting: \
          mean / p99 in ms (count).\n",
-        PAUSE_MS.0, PAUSE_MS.1
+        QUICK_PAUSE_MS.0, QUICK_PAUSE_MS.1
     );
     let mut table = Table::new([
         "case",

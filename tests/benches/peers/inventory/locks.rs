@@ -16,6 +16,8 @@ pub(super) const WAIT: Duration = Duration::from_secs(2);
 const TTL: Duration = Duration::from_secs(30);
 /// The usual range of the hand-written lock's random pause between attempts, in milliseconds.
 pub(super) const PAUSE_MS: (u64, u64) = (10, 50);
+/// The same for a lock that polls every 5 ms on average.
+pub(super) const QUICK_PAUSE_MS: (u64, u64) = (3, 7);
 /// Keys from this number upwards are orders. The others are products.
 pub(super) const FIRST_ORDER: u64 = 1 << 32;
 

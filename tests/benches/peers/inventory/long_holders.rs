@@ -1,4 +1,4 @@
-//! What multi-key calls cost Redis while they wait for long holders.
+//! What overdue multi-key calls cost Redis while they wait for holders that stay.
 
 use std::time::Duration;
 
@@ -9,19 +9,21 @@ use tests::measure::Table;
 use tests::server::RedisServer;
 
 use super::{FLAVOUR, commands_executed};
-use crate::Bench;
 use crate::report::Report;
+use crate::{Bench, server_cpu};
 
 pub(super) const CASE: &str = "long-holders";
-const CALLS: usize = 100;
+const CALLS: usize = 1_000;
 const KEYS: usize = 5;
-const WAIT: Duration = Duration::from_secs(25);
-/// The target, relative to calls that cannot queue.
-const MOST_COMMANDS: f64 = 3.0;
+const TTL: Duration = Duration::from_mins(5);
+/// The `wait` in seconds, and whether the holders are readers. A call stays queued behind a reader.
+const CASES: [(u64, bool); 4] = [(1, false), (2, false), (25, false), (2, true)];
+/// The target behind exclusive holders, relative to calls that cannot queue.
+const MOST_COMMANDS: f64 = 2.0;
 
-/// Returns the commands per second that Redis executes, including those inside scripts, from the start
-/// of the calls until all have given up.
-async fn measure(may_queue: bool, wait: Duration) -> f64 {
+/// Returns the CPU time of Redis in ms, and the commands that it executes, including those inside
+/// scripts, from the start of the calls until all have given up.
+async fn measure(may_queue: bool, wait: Duration, is_reader: bool) -> [f64; 2] {
     let server = RedisServer::start().await;
     let channels = if may_queue { "&*" } else { "resetchannels" };
     let user = [
@@ -45,49 +47,54 @@ async fn measure(may_queue: bool, wait: Duration) -> f64 {
     let waiter = connect(server.url_with("waiter", "password")).await;
     let mut held = Vec::new();
     for call in 0..CALLS {
-        let guard = holder
-            .lock(format!("{call}:{}", call % KEYS), WAIT * 10)
-            .acquire(OnDrop::Release)
-            .await;
+        let request = holder.lock(format!("{call}:{}", call % KEYS), TTL);
+        let request = if is_reader { request.shared() } else { request };
+        let guard = request.acquire(OnDrop::Release).await;
         held.push(guard.expect("the key is free"));
     }
-    let before = commands_executed(&server).await;
+    let used = async || {
+        let cpu = server_cpu::seconds(&mut [server.connection().await]).await;
+        [cpu * 1e3, commands_executed(&server).await as f64]
+    };
+    let before = used().await;
     let calls = (0..CALLS).map(|call| {
         let keys = (0..KEYS).map(|key| format!("{call}:{key}"));
         waiter
-            .lock_all(keys, WAIT)
+            .lock_all(keys, TTL)
             .wait(wait)
             .acquire(OnDrop::Release)
     });
     for result in join_all(calls).await {
         assert!(result.is_err_and(|error| error.is_busy()));
     }
-    (commands_executed(&server).await - before) as f64 / wait.as_secs_f64()
+    let after = used().await;
+    [0, 1].map(|index| after[index] - before[index])
 }
 
 pub(super) fn compare(bench: &Bench, report: &mut Report) {
-    let wait = bench.window(WAIT);
     println!("## Multi-key calls behind long holders\n");
-    println!("{CALLS} calls wait for {wait:?}. Each needs {KEYS} keys, of which one is held.\n");
-    let (with, without) =
-        FLAVOUR.run(async move { tokio::join!(measure(true, wait), measure(false, wait)) });
-    let ratio = with / without;
-    let mut table = Table::new(["commands per second", "without the queue", "ratio"]);
-    table.row([
-        format!("{with:.0}"),
-        format!("{without:.0}"),
-        format!("{ratio:.2}"),
-    ]);
-    println!("{}", table.markdown());
-    // In a quick run, a few calls that queue for their first second would decide the ratio.
-    if !bench.quick {
-        let expected = format!("at most {MOST_COMMANDS} times the commands");
+    println!(
+        "{CALLS} calls each need {KEYS} keys, of which one is held. A cell compares them with calls that cannot queue.\n"
+    );
+    let mut table = Table::new(["wait", "holders", "CPU time of Redis, ms", "commands"]);
+    for (wait, is_reader) in CASES {
+        let wait = bench.window(Duration::from_secs(wait));
+        let [with, without] =
+            [true, false].map(|may_queue| FLAVOUR.run(measure(may_queue, wait, is_reader)));
+        let ratios = [0, 1].map(|index| with[index] / without[index]);
+        let cell = |at: usize| format!("{:.0} / {:.0} ({:.2})", with[at], without[at], ratios[at]);
+        let holders = if is_reader { "readers" } else { "exclusive" };
+        table.row([format!("{wait:?}"), holders.to_owned(), cell(0), cell(1)]);
+        if is_reader {
+            continue;
+        }
         report.check(
             CASE,
             FLAVOUR,
-            &expected,
-            &format!("{ratio:.2}"),
-            ratio <= MOST_COMMANDS,
+            &format!("at most {MOST_COMMANDS} times the commands"),
+            &format!("{:.2}", ratios[1]),
+            ratios[1] <= MOST_COMMANDS,
         );
     }
+    println!("{}", table.markdown());
 }

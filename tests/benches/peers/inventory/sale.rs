@@ -8,8 +8,8 @@ use tests::measure::{Sample, Table};
 use tests::random::Random;
 
 use super::deployment::{Case, Deployment, Run};
-use super::locks::{FIRST_ORDER, Kind, PAUSE_MS, WAIT};
-use super::workloads::Arrivals::{PerSecond, Skewed};
+use super::locks::{FIRST_ORDER, Interface, Kind, PAUSE_MS, QUICK_PAUSE_MS, WAIT};
+use super::workloads::Arrivals::{BesideBurst, PerSecond, Skewed};
 use super::workloads::{Call, Workload, some_of};
 use crate::Bench;
 
@@ -47,15 +47,33 @@ fn grid() -> impl Iterator<Item = Case> {
     cases.into_iter()
 }
 
-fn others() -> [Case; 5] {
+fn others() -> [Case; 8] {
     let mut distant = at_load("sale-distant-quorum".into(), 70, 5, single);
     distant.workload.arrivals = PerSecond(orders_per_second(70, 5 + 20));
     distant.deployment = Deployment::equal(3, 20);
     let mut skewed = at_load("sale-skewed".into(), 110, 20, cart);
     skewed.workload.arrivals = Skewed(orders_per_second(110, 20 + 1));
-    let own_order = at_load("sale-own-order".into(), 100, 20, with_own_key);
+    let checkout = at_load("sale-checkout-95".into(), 95, 20, with_own_key);
+    let mut burst = at_load("sale-burst".into(), 80, 20, single);
+    burst.workload.arrivals = BesideBurst(orders_per_second(80, 20 + 1), 50);
+    burst.workload.processes = 7;
+    let [dropped, more_dropped] = [85, 95].map(|load| {
+        let mut case = at_load(format!("sale-dropped-guards-{load}"), load, 5, single);
+        case.deployment = case.deployment.with_pauses(QUICK_PAUSE_MS, QUICK_PAUSE_MS);
+        case.deployment.interface = Interface::DroppedGuard;
+        case
+    });
     let [busy, busier] = [85, 95].map(|load| at_load(format!("sale-shop-{load}"), load, 20, order));
-    [distant, skewed, own_order, busy, busier]
+    [
+        distant,
+        skewed,
+        checkout,
+        burst,
+        dropped,
+        more_dropped,
+        busy,
+        busier,
+    ]
 }
 
 /// Returns the rate at which orders need the product for this percentage of the time. Nine in ten
@@ -88,7 +106,7 @@ pub(super) fn at_load(name: String, load: u32, body_ms: u64, keys: Keys) -> Case
 /// other processes could crowd out.
 fn is_in_minority(sale: Case, call: &Call) -> bool {
     match sale.workload.arrivals {
-        Skewed(_) => call.process != 0,
+        Skewed(_) | BesideBurst(..) => call.process != 0,
         _ => sale.deployment.first != sale.deployment.others && call.process == 0,
     }
 }
@@ -293,8 +311,10 @@ pub(super) fn compare(bench: &Bench, sales: &[Case]) -> Vec<[Totals; 2]> {
          load in percent. 90% of the orders contain the product on sale. The hand-written lock retries after {} to {} ms. `carts`: half \
          of the orders are carts. `long-bodies`: 100 ms. `far`: one process has a round trip of 5 ms. `polling`: one process \
          always uses the hand-written lock. `distant-quorum`: 70% load, single keys, 5 ms bodies and round trips of 20 ms. `skewed`: \
-         110% load of only carts, 90% of them in one process. `own-order`: 100% load with carts, and each order also locks its id.\n",
-        PAUSE_MS.0, PAUSE_MS.1
+         110% load of only carts, 90% of them in one process. `checkout`: with carts, and each order also locks its id. \
+         `burst`: 50 calls at once in one process, beside 80% load in six others. `dropped-guards`: 5 ms bodies, and the \
+         hand-written lock retries after {} to {} ms.\n",
+        PAUSE_MS.0, PAUSE_MS.1, QUICK_PAUSE_MS.0, QUICK_PAUSE_MS.1
     );
     let mut waits = Table::new([
         "case",

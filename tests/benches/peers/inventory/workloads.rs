@@ -36,6 +36,9 @@ pub(super) enum Arrivals {
     BesideLoops(u32, usize),
     /// Like `PerSecond` in the first three processes. The others make many calls that do not wait.
     BesideCrowd(u32),
+    /// Like `PerSecond` in all but the first process. That one gets this many calls at once, after a
+    /// quarter of the time.
+    BesideBurst(u32, usize),
 }
 
 pub(super) const WORKLOADS: [Workload; 8] = [
@@ -174,6 +177,10 @@ impl Workload {
         let (looping, loops, rate) = match self.arrivals {
             Arrivals::Loops(each) => (0..locks.len(), each, 0),
             Arrivals::PerSecond(rate) | Arrivals::Skewed(rate) => (0..0, 0, rate),
+            Arrivals::BesideBurst(rate, burst) => {
+                (0..burst).for_each(|_| spawn(0, began + window / 4, began));
+                (0..0, 0, rate)
+            }
             Arrivals::BesideCrowd(rate) => (0..0, 0, rate + CROWD_RATE),
             Arrivals::BesideLoops(rate, each) => (1..locks.len(), each, rate),
         };
@@ -186,6 +193,7 @@ impl Workload {
             let process = match self.arrivals {
                 Arrivals::Skewed(_) if random.one_in(10) => 1 + random.index(locks.len() - 1),
                 Arrivals::Skewed(_) | Arrivals::BesideLoops(..) => 0,
+                Arrivals::BesideBurst(..) => 1 + random.index(locks.len() - 1),
                 Arrivals::BesideCrowd(own) if random.below(rate.into()) < own.into() => {
                     random.index(WAITING)
                 }
