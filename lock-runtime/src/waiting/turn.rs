@@ -20,7 +20,7 @@ pub(crate) const TURN: Duration = Duration::from_millis(20);
 /// Its length for the callers that were already waiting when it began, so that it grows with the
 /// backlog. Beside a body this long, the cost of moving the lock is too small to delay others.
 const BACKLOG_TURN: Duration = Duration::from_millis(120);
-/// Its length for those of them that are [pressed](WaitSpan::is_pressed), while all other processes
+/// Its length for those of them that are [pressed](Follower::is_pressed), while all other processes
 /// have slack. This serves a burst in one process.
 const PRESSED_TURN: Duration = Duration::from_secs(1);
 
@@ -40,6 +40,25 @@ pub(crate) struct BusyPeriod {
     pub(crate) since: u64,
     /// No reservation was made in it, so the next hand-off to another process is open too.
     pub(crate) is_open: bool,
+}
+
+/// The local caller that is next after a release.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Follower {
+    arrived: Instant,
+    /// It has used a quarter of its `wait`, or a waiter of its process has no slack.
+    pub(crate) is_pressed: bool,
+}
+
+impl Follower {
+    /// `urgency` is that of all local waiters for the key.
+    pub(crate) fn new(span: WaitSpan, urgency: Urgency, now: Instant) -> Self {
+        let waited = now.saturating_duration_since(span.began);
+        Self {
+            arrived: span.began,
+            is_pressed: waited > span.wait / 4 || urgency > Urgency::Slack,
+        }
+    }
 }
 
 /// The other processes that wait for a held lock.
@@ -86,12 +105,12 @@ impl Turn {
 
     /// Returns `true` if the caller `next` may follow a release at `now`. Most turns end when a free
     /// window is due, so that all locks are free at about the same time.
-    pub(crate) fn covers(self, next: WaitSpan, others: OtherWaiters, now: Instant) -> bool {
+    pub(crate) fn covers(self, next: Follower, others: OtherWaiters, now: Instant) -> bool {
         let shortest = TURN.min(self.until_window);
         let length = match others.urgency {
-            _ if next.began >= self.began => shortest,
+            _ if next.arrived >= self.began => shortest,
             Urgency::ShortWait => shortest.max(BACKLOG_TURN / others.count.max(1)),
-            _ if !next.is_pressed(now) => BACKLOG_TURN.min(self.until_window),
+            _ if !next.is_pressed => BACKLOG_TURN.min(self.until_window),
             Urgency::NoSlack => BACKLOG_TURN,
             Urgency::Slack => PRESSED_TURN,
         };
@@ -116,8 +135,8 @@ mod tests {
         let began = next.began + MS * waited;
         let turn = Turn::begin(began, 1_730 - until_window, None);
         let others = OtherWaiters { count, urgency };
-        let has_ended = |ms: &u32| !turn.covers(next, others, began + MS * *ms);
-        (0..2_000).find(has_ended).unwrap()
+        let covers = |now| turn.covers(Follower::new(next, Slack, now), others, now);
+        (0..2_000).find(|ms| !covers(began + MS * *ms)).unwrap()
     }
 
     #[test]
@@ -139,6 +158,17 @@ mod tests {
         assert_eq!(length(173, 1_800, 1, Slack), 120);
         assert_eq!(length(5, 2_001, 9, Slack), 1_000);
         assert_eq!(length(5, 2_001, 9, NoSlack), 120);
+    }
+
+    /// Otherwise a short `wait` behind two patient callers could need two rounds.
+    #[test]
+    fn caller_is_pressed_if_a_waiter_behind_it_has_no_slack() {
+        let (began, wait) = (Instant::now(), Duration::MAX);
+        let is_pressed = |behind| Follower::new(WaitSpan { began, wait }, behind, began).is_pressed;
+        assert_eq!(
+            [Slack, NoSlack, ShortWait].map(is_pressed),
+            [false, true, true]
+        );
     }
 
     #[test]

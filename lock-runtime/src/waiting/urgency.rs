@@ -52,12 +52,6 @@ impl WaitSpan {
     pub(crate) fn urgency(self, now: Instant) -> Urgency {
         Urgency::of(self.is_short(), self.slack_ends(), now)
     }
-
-    /// Returns `true` if the call has used a quarter of its `wait`, which lengthens the turn of its
-    /// own process.
-    pub(crate) fn is_pressed(self, now: Instant) -> bool {
-        now.saturating_duration_since(self.began) > self.wait / 4
-    }
 }
 
 impl Urgency {
