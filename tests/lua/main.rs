@@ -7,9 +7,15 @@ mod runner;
 mod tables;
 
 // The scripts are private to the library. Compiling its module here gives exactly the text that it
-// sends. The three modules below stand in for that module's imports.
+// sends. The modules below stand in for that module's imports.
 #[path = "../../lock-runtime/src/backend/redis/scripts.rs"]
 mod shipped;
+
+#[path = "../../lock-runtime/src/waiting"]
+mod waiting {
+    #[allow(dead_code, reason = "the scripts use only some of the constants")]
+    pub(crate) mod tuning;
+}
 
 mod client {
     pub(crate) mod script {

@@ -87,7 +87,7 @@ async fn every_mutant_is_caught_or_excused() {
         // Each table that covers the file, and its script in the form that contains `code`.
         let mut covering: Vec<_> = tables
             .iter_mut()
-            .filter(|table| table.name == name || FRAGMENTS.contains(&&*name))
+            .filter(|table| table.name.starts_with(&name) || FRAGMENTS.contains(&&*name))
             .map(|table| (shipped::minify(table.script), table))
             .filter(|(script, _)| script.contains(&code))
             .collect();

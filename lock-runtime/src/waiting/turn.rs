@@ -9,20 +9,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::retry::Messages;
+use super::tuning::{BACKLOG_TURN, FREE_WINDOW_INTERVAL, PRESSED_DIVISOR, PRESSED_TURN, TURN};
 use super::urgency::{Urgency, WaitSpan};
 use crate::util::millis::millis_ceil;
-
-/// The interval at which a busy lock is left free briefly. It is prime, so that a client that polls
-/// at a round interval does not miss every time.
-pub(crate) const FREE_WINDOW_INTERVAL: Duration = Duration::from_millis(173);
-/// The length of a turn for any caller. Short bodies share the cost of moving the lock.
-pub(crate) const TURN: Duration = Duration::from_millis(20);
-/// Its length for the callers that were already waiting when it began, so that it grows with the
-/// backlog. Beside a body this long, the cost of moving the lock is too small to delay others.
-const BACKLOG_TURN: Duration = Duration::from_millis(120);
-/// Its length for those of them that are [pressed](Follower::is_pressed), while all other processes
-/// have slack. This serves a burst in one process.
-const PRESSED_TURN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Turn {
@@ -42,6 +32,33 @@ pub(crate) struct BusyPeriod {
     pub(crate) is_open: bool,
 }
 
+impl BusyPeriod {
+    /// Returns the period of a reservation.
+    pub(crate) fn reserved(since: u64) -> Self {
+        let is_open = false;
+        Self { since, is_open }
+    }
+
+    /// Returns the period of a lock that the queue script has granted, and that it has found busy
+    /// `since` this time. The request continued the period `before`, and `answered` some messages.
+    /// Others have `crossed` it, so it could not pass their time on. Without that time, the lock would
+    /// never get a free window.
+    pub(crate) fn after_grant(
+        before: Option<Self>,
+        answered: Messages,
+        crossed: Messages,
+        since: u64,
+    ) -> Self {
+        // A request that has cut a free window short makes the next release start another.
+        let crossed = crossed.is_left_free.then_some(0).or(crossed.busy_since);
+        // The first request after an open hand-off or a free window shows that no outsider used it.
+        let follows_gap = answered.retry_at.is_some() && crossed.is_none();
+        let is_open = before.map_or(follows_gap, |busy| busy.is_open);
+        let since = crossed.unwrap_or(since);
+        Self { since, is_open }
+    }
+}
+
 /// The local caller that is next after a release.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Follower {
@@ -56,49 +73,76 @@ impl Follower {
         let waited = now.saturating_duration_since(span.began);
         Self {
             arrived: span.began,
-            is_pressed: waited > span.wait / 4 || urgency > Urgency::Slack,
+            is_pressed: waited > span.wait / PRESSED_DIVISOR || urgency > Urgency::Slack,
         }
     }
 }
 
 /// The other processes that wait for a held lock.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct OtherWaiters {
     pub(crate) count: u32,
     pub(crate) urgency: Urgency,
 }
 
-impl OtherWaiters {
-    pub(crate) const NONE: Self = Self {
-        count: 0,
-        urgency: Urgency::Slack,
-    };
+/// What a holder knows about a contended lock. With it, its release goes through the server queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Contention {
+    pub(crate) noted: Instant,
+    /// `None` if no turn has begun.
+    pub(crate) turn: Option<Turn>,
+    pub(crate) others: OtherWaiters,
+    /// The turn has been passed to the next caller of this process.
+    pub(crate) is_passed: bool,
+}
 
-    /// Combines two reports, which may describe the same processes.
-    pub(crate) fn and(self, other: Self) -> Self {
+impl Contention {
+    pub(crate) fn new(noted: Instant) -> Self {
+        let (count, urgency) = (0, Urgency::Slack);
         Self {
-            count: self.count.max(other.count),
-            urgency: self.urgency.max(other.urgency),
+            noted,
+            turn: None,
+            others: OtherWaiters { count, urgency },
+            is_passed: false,
         }
+    }
+
+    /// Adds a grant or a notice. They can arrive in either order, and may describe the same processes.
+    pub(crate) fn add(&mut self, turn: Option<Turn>, others: OtherWaiters, now: Instant) {
+        (self.noted, self.turn) = (now, turn.or(self.turn));
+        self.others.count = self.others.count.max(others.count);
+        self.others.urgency = self.others.urgency.max(others.urgency);
     }
 }
 
+/// Returns the turn if a release at `now` passes it to the caller `next`, and records that in `known`.
+///
+/// A lock with several keys is usually granted without the queue script, so its turn begins when it
+/// was `granted`. Pass `None` for one key. Other processes with such calls send no notice before they
+/// are overdue, so a pressed caller counts as contention too.
+pub(crate) fn pass_turn(
+    known: &mut Option<Contention>,
+    granted: Option<Instant>,
+    next: Follower,
+    now: Instant,
+) -> Option<Turn> {
+    if granted.is_some() && next.is_pressed {
+        known.get_or_insert(Contention::new(now));
+    }
+    let known = known.as_mut()?;
+    let turn = known.turn.or(granted.map(|at| Turn::begin(at, 0)))?;
+    known.is_passed = turn.covers(next, known.others, now);
+    known.is_passed.then_some(turn)
+}
+
 impl Turn {
-    /// Begins a turn at `now`, which is `server_ms` on the server's clock.
-    pub(crate) fn begin(now: Instant, server_ms: u64, busy: Option<BusyPeriod>) -> Self {
+    /// Begins a turn at `began`, which is `server_ms` on the server's clock. If that time is unknown, 0
+    /// gives the turn its full length.
+    pub(crate) fn begin(began: Instant, server_ms: u64) -> Self {
         let period = millis_ceil(FREE_WINDOW_INTERVAL);
         Self {
-            began: now,
+            began,
             until_window: Duration::from_millis(period - server_ms % period),
-            busy,
-        }
-    }
-
-    /// Begins a turn with a grant that has not told the server's time.
-    pub(crate) fn begin_at(granted: Instant) -> Self {
-        Self {
-            began: granted,
-            until_window: FREE_WINDOW_INTERVAL,
             busy: None,
         }
     }
@@ -133,7 +177,7 @@ mod tests {
             wait: MS * 8_000,
         };
         let began = next.began + MS * waited;
-        let turn = Turn::begin(began, 1_730 - until_window, None);
+        let turn = Turn::begin(began, 1_730 - until_window);
         let others = OtherWaiters { count, urgency };
         let covers = |now| turn.covers(Follower::new(next, Slack, now), others, now);
         (0..2_000).find(|ms| !covers(began + MS * *ms)).unwrap()
@@ -169,6 +213,24 @@ mod tests {
             [Slack, NoSlack, ShortWait].map(is_pressed),
             [false, true, true]
         );
+    }
+
+    #[test]
+    fn lock_from_an_ordinary_request_has_a_turn_only_with_several_keys() {
+        for (has_several_keys, has_notice, waited, has_turn) in [
+            (false, true, 501, false),
+            (true, true, 1, true),
+            (true, false, 501, true),
+            (true, false, 500, false),
+        ] {
+            let (began, wait) = (Instant::now(), MS * 2_000);
+            let now = began + MS * waited;
+            let next = Follower::new(WaitSpan { began, wait }, Slack, now);
+            let mut known = has_notice.then(|| Contention::new(now));
+            let turn = pass_turn(&mut known, has_several_keys.then_some(now), next, now);
+            let is_passed = known.is_some_and(|known| known.is_passed);
+            assert_eq!([turn.is_some(), is_passed], [has_turn; 2], "{waited} ms");
+        }
     }
 
     #[test]

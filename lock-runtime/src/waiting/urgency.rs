@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::tuning::{SHORT_WAIT, SLACK_DIVISOR};
 use crate::types::request::Request;
-
-/// A shorter `wait` could end behind the full turns of a few processes.
-const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long the waiters of a process let the turn of another process last. The most urgent waiter
 /// counts.
@@ -31,10 +29,8 @@ pub(crate) struct WaitSpan {
 
 impl WaitSpan {
     pub(crate) fn of(request: &Request) -> Self {
-        Self {
-            began: request.created,
-            wait: request.options.wait,
-        }
+        let (began, wait) = (request.created, request.options.wait);
+        Self { began, wait }
     }
 
     pub(crate) fn is_short(self) -> bool {
@@ -46,7 +42,7 @@ impl WaitSpan {
         if self.is_short() {
             return Some(self.began);
         }
-        self.began.checked_add(self.wait / 2)
+        self.began.checked_add(self.wait / SLACK_DIVISOR)
     }
 
     pub(crate) fn urgency(self, now: Instant) -> Urgency {

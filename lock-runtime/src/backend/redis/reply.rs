@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::Value;
 
-use crate::backend::{AcquireReply, BackgroundOutcome, LockTarget, Released, Watch};
+use crate::backend::{AcquireReply, BackgroundOutcome, LockTarget, Released, Wakeup, Watch};
 use crate::client::connection::tracking::Changes;
 use crate::client::error::{
     Failure, has_changed_nothing, is_forbidden_to_scripts, is_wrong_type, unexpected,
@@ -44,13 +44,13 @@ pub(crate) fn parse_attempt(
         Some((index, left, holder)) => {
             let expires_in = time_left(left);
             let holder = parse_named_holder(holder, expires_in);
-            let changed = changed.map(|changes| changes.key(index - 1));
+            let wakeup = Wakeup::on(changed.map(|changes| changes.key(index - 1)));
             Ok(AcquireReply::Held {
                 key: index - 1,
                 watch: Watch {
                     expires_in,
                     holder,
-                    changed,
+                    wakeup,
                     ..Watch::default()
                 },
             })

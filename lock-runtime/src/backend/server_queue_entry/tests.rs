@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::backend::tests::spec;
+use crate::waiting::tuning::{ENTRY_RENEWAL, LAG};
 
 const MS: Duration = Duration::from_millis(1);
 
 fn new_entry() -> QueueEntry {
-    QueueEntry::new(&spec(POLL, Mode::Exclusive).target)
+    QueueEntry::new(&spec(ENTRY_RENEWAL, Mode::Exclusive).target)
 }
 
 fn first() -> QueuePosition {
@@ -65,7 +66,7 @@ async fn only_the_first_waiter_reacts_to_a_key_change() {
                 ahead: 1,
                 ..first()
             },
-            POLL,
+            ENTRY_RENEWAL,
         ),
     ] {
         assert_eq!(
@@ -83,7 +84,7 @@ async fn reservation_or_disconnection_wakes_any_waiter() {
         ..first()
     });
     let signal = KeyChangeSignal::default();
-    entry.reserve(7);
+    entry.on_message(Message::Reserved(7));
     assert_eq!(sleeps(&entry, &signal).await, Duration::ZERO);
     signal.notify_urgently();
     assert_eq!(sleeps(&entry, &signal).await, Duration::ZERO);
@@ -91,7 +92,7 @@ async fn reservation_or_disconnection_wakes_any_waiter() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_retries_when_its_obstacle_expires_or_after_a_second() {
-    for (retry_in, expected) in [(MS * 500, MS * 501), (POLL * 30, POLL)] {
+    for (retry_in, expected) in [(MS * 500, MS * 501), (ENTRY_RENEWAL * 30, ENTRY_RENEWAL)] {
         let entry = queued_at(QueuePosition {
             retry_in: Some(retry_in),
             ..first()
@@ -125,7 +126,7 @@ async fn retries_after_key_changes_by_another_client_are_rate_limited() {
     assert!(longest <= MS * 55, "{longest:?}");
 }
 
-/// A key change is the only sign of a multi-key release, so a long sleep leaves the lock idle.
+/// A key change is the only sign of a release that sends no message, so a long sleep leaves the lock idle.
 #[tokio::test(start_paused = true)]
 async fn retries_after_key_changes_by_this_library_are_prompt_and_rate_limited() {
     let (requests, longest) = retries_beside_constant_changes(true).await;
@@ -134,8 +135,8 @@ async fn retries_after_key_changes_by_this_library_are_prompt_and_rate_limited()
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_change_does_not_shorten_a_yield() {
+async fn key_change_does_not_shorten_a_free_window() {
     let entry = queued_at(first());
-    entry.note_free_window();
+    entry.on_message(Message::Free);
     assert_eq!(sleeps(&entry, &changed()).await, Duration::from_millis(4));
 }

@@ -94,7 +94,7 @@ async fn slow_and_replicated_connections_count_as_silent_later() {
 
 /// Guarantee 13: a stalled server gets no new work, even if its only request was sent late.
 #[tokio::test]
-async fn request_sent_after_its_deadline_is_overdue_one_timeout_later() {
+async fn request_sent_after_its_deadline_is_late_one_timeout_later() {
     let timeout = Duration::from_mins(1);
     let connection = connection(None).await;
     let is_behind = || connection.health().unwrap().is_behind(Priority::Normal);

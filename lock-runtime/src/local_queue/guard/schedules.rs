@@ -40,6 +40,7 @@ impl ContestedKeys {
             Box::pin(std::future::pending())
         });
         let arrival = Arrival {
+            kind: QueueKind::Ordinary,
             request,
             wait: Wait::Until(None),
             saved: None,
@@ -103,7 +104,7 @@ impl Drop for Handoff {
 fn one_key(give_up: fn(QueueGuard<Handoff>)) {
     let keys = ContestedKeys::new();
     // Keep the slot alive, so that waiter ids keep increasing.
-    let _slot = keys.queue.slot(&keys.names[0]);
+    let _slot = keys.queue.slot(QueueKind::Ordinary, &keys.names[0]);
     let last = Arc::new(Mutex::new(None));
     let handoffs = Arc::new(AtomicUsize::new(0));
     let call = |keys: Arc<ContestedKeys>,

@@ -24,8 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// When the first waiter checks a long lease again.
 const RECHECK: Duration = RECHECK_INTERVAL;
 const TTL: Duration = Duration::from_hours(1);
-/// The time after which a head that has sent a request is overdue.
-const OVERDUE: Duration = Duration::from_millis(1500);
+/// The time after which a head that has sent a request has stalled.
+const STALLED: Duration = Duration::from_millis(1500);
 
 /// A hand-off is represented by its name.
 type Handoff = &'static str;

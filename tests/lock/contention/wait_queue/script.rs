@@ -251,7 +251,7 @@ impl Run {
     fn leave(&mut self, at: usize) -> [(&'static str, String); 2] {
         self.callers[at].stage = Stage::Idle;
         let token = self.callers[at].token.clone();
-        [("release", token), ("yield_every", "173".into())]
+        [("release", token), ("window_every", "173".into())]
     }
 
     /// Ends a body or a wait. A lock that has been busy `since` long ago gets a free window, and one
@@ -425,7 +425,7 @@ async fn each_property_detects_a_broken_script() {
             ORDER,
         ),
         (
-            "advance(lock, not is_yielding)\nnotify_first",
+            "advance(lock, not is_left_free)\nnotify_first",
             "notify_first",
             PASSED_ON,
         ),

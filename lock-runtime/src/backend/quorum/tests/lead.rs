@@ -67,7 +67,7 @@ async fn lead_stays_trusted_while_its_key_changes() {
                 .await
                 .is_ok()
         );
-        watch.changed.unwrap().await;
+        watch.wakeup.into_future().unwrap().await;
     }
 }
 

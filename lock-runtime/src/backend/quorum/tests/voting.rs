@@ -65,7 +65,10 @@ async fn rejection_tells_whether_a_minority_has_granted_the_request() {
         let Ok(AcquireReply::Held { watch, .. }) = reply else {
             panic!("the lock is held");
         };
-        assert_eq!(watch.is_split, held == 2);
+        assert_eq!(
+            matches!(watch.wakeup, crate::backend::Wakeup::AfterSplit(_)),
+            held == 2
+        );
     }
 }
 
@@ -101,7 +104,9 @@ async fn release_at_any_server_wakes_a_waiter() {
         let watch = Caller::new(&quorum, &target).loses_on_all_servers().await;
         let began = Instant::now();
         servers[server].memory().delete("k");
-        timeout(MS * 5, watch.changed.unwrap()).await.unwrap();
+        timeout(MS * 5, watch.wakeup.into_future().unwrap())
+            .await
+            .unwrap();
         assert_eq!(
             began.elapsed().is_zero(),
             server == quorum.members.lead("k"),

@@ -285,7 +285,7 @@ async fn acquire_does_not_overtake_a_background_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn background_release_is_overdue_well_before_the_timeout() {
+async fn background_release_is_late_well_before_the_timeout() {
     let within = Duration::from_millis(400);
     let backend = Arc::new(RedisBackend::new(one_server(0), Arc::default(), within));
     let (sender, mut outcomes) = unbounded_channel();

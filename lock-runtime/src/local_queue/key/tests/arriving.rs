@@ -39,7 +39,7 @@ fn waiters_behind_a_holder_are_woken_in_fifo_order() {
         "the woken waiter may not be polled"
     );
     let head = key.admitted(&first);
-    assert_eq!(key.waits(&second), Some(OVERDUE));
+    assert_eq!(key.waits(&second), Some(STALLED));
 
     assert_eq!(woken(&key.release(head)), [second.id]);
     key.admitted(&second);
@@ -53,15 +53,15 @@ fn a_newcomer_queues_behind_a_woken_waiter() {
     assert_eq!(woken(&key.release(holder)), [first.id]);
     let newcomer = key.waiter(waiting());
     key.admitted(&first);
-    assert_eq!(key.waits(&newcomer), Some(OVERDUE));
+    assert_eq!(key.waits(&newcomer), Some(STALLED));
 }
 
 #[test]
 fn a_newcomer_does_not_preempt_the_head_before_the_first_waiter() {
     let mut key = Key::new();
-    let _overdue = key.head(waiting());
+    let _stalled = key.head(waiting());
     let first = key.waiter(waiting());
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     let newcomer = key.waiter(waiting());
     assert_eq!(
         key.waits(&newcomer),

@@ -97,7 +97,7 @@ fn a_hand_off_to_a_waiter_that_is_not_polled_is_unclaimed() {
             unclaimed
         };
         assert_eq!(unclaimed, Some(HANDOFF));
-        assert_eq!(key.waits(&first), Some(OVERDUE), "back in the queue");
+        assert_eq!(key.waits(&first), Some(STALLED), "back in the queue");
     }
 }
 
@@ -107,7 +107,7 @@ fn a_hand_off_is_unclaimed_after_a_grant_to_another_caller() {
     let mut key = Key::new();
     let preempted = key.head(waiting());
     let head = key.waiter(waiting());
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     let head = key.admitted(&head);
     let lease = granted_lease(TTL);
     key.queue.on_grant(head, &lease).notify();

@@ -42,7 +42,7 @@ struct Callers {
 
 impl Callers {
     /// Returns the state after `steps`.
-    fn after(callers: [Caller; 3], leave_silently: bool, steps: &[(usize, Step)]) -> Self {
+    fn after(callers: &[Caller; 3], leave_silently: bool, steps: &[(usize, Step)]) -> Self {
         let each = callers.map(|caller| (caller, Phase::NotArrived));
         let mut all = Self {
             key: Key::new(),
@@ -205,7 +205,7 @@ impl Callers {
 }
 
 /// Returns a sequence of steps after which callers are stuck, if there is one.
-fn search(callers: [Caller; 3], leave_silently: bool) -> Option<Vec<(usize, Step)>> {
+fn search(callers: &[Caller; 3], leave_silently: bool) -> Option<Vec<(usize, Step)>> {
     let mut seen = HashSet::new();
     let mut open = VecDeque::from([Vec::new()]);
     while let Some(steps) = open.pop_front() {
@@ -229,7 +229,7 @@ fn no_interleaving_leaves_a_waiter_stuck() {
     let kinds = [waiting(), try_only(), shared(waiting())];
     for (a, b, c) in (0..27).map(|n| (n / 9, n / 3 % 3, n % 3)) {
         assert_eq!(
-            search([kinds[a], kinds[b], kinds[c]], false),
+            search(&[kinds[a], kinds[b], kinds[c]], false),
             None,
             "callers {a}, {b}, {c}"
         );
@@ -239,5 +239,5 @@ fn no_interleaving_leaves_a_waiter_stuck() {
 /// Negative control.
 #[test]
 fn the_search_detects_a_waiter_that_leaves_without_telling_the_queue() {
-    assert!(search([waiting(); 3], true).is_some());
+    assert!(search(&[waiting(); 3], true).is_some());
 }

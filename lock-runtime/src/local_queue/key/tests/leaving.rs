@@ -37,7 +37,7 @@ fn leaving_the_queue_after_admission_changes_nothing() {
     key.release(holder).notify();
     key.admitted(&first);
     assert_eq!(woken(&key.queue.leave(first.id, key.now)), [] as [u64; 0]);
-    assert_eq!(key.waits(&second), Some(OVERDUE));
+    assert_eq!(key.waits(&second), Some(STALLED));
 }
 
 /// The waiter is woken and preempted, and cancels before it is polled again.

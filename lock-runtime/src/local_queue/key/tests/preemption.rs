@@ -16,8 +16,8 @@ fn a_woken_waiter_that_is_not_polled_in_time_is_preempted() {
     let head = key.admitted(&next);
 
     // The preempted waiter is polled again. It has its old position, so it is the first waiter.
-    assert_eq!(key.waits(&stalled), Some(OVERDUE));
-    assert_eq!(key.waits(&last), Some(OVERDUE + TIMEOUT));
+    assert_eq!(key.waits(&stalled), Some(STALLED));
+    assert_eq!(key.waits(&last), Some(STALLED + TIMEOUT));
     assert_eq!(woken(&key.release(head)), [stalled.id, last.id]);
     key.admitted(&stalled);
 }
@@ -27,11 +27,11 @@ fn a_head_that_does_not_report_its_reply_is_preempted() {
     let mut key = Key::new();
     let head = key.head(waiting());
     let next = key.waiter(waiting());
-    key.advance(OVERDUE / 2);
+    key.advance(STALLED / 2);
     assert!(key.queue.resume(head, key.now), "the head retries");
-    key.advance(OVERDUE / 2);
-    assert_eq!(key.waits(&next), Some(OVERDUE / 2));
-    key.advance(OVERDUE / 2);
+    key.advance(STALLED / 2);
+    assert_eq!(key.waits(&next), Some(STALLED / 2));
+    key.advance(STALLED / 2);
     key.admitted(&next);
     assert!(!key.queue.resume(head, key.now));
 }
@@ -54,7 +54,7 @@ fn a_preempted_head_cannot_change_the_queue() {
     let preempted = key.head(waiting());
     let head = key.waiter(waiting());
     let waiter = key.waiter(waiting());
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     key.admitted(&head);
     let now = key.now;
     drop(key.queue.on_sleep(preempted, Some(now), key.now));
@@ -70,7 +70,7 @@ fn a_preempted_head_cannot_change_the_queue() {
     assert_eq!(woken(&key.release(preempted)), [] as [u64; 0]);
     assert_eq!(
         key.waits(&waiter),
-        Some(OVERDUE),
+        Some(STALLED),
         "still waits for the new head"
     );
 }
@@ -81,7 +81,7 @@ fn a_preempted_head_returns_to_its_old_position() {
     let preempted = key.head(waiting());
     let head = key.waiter(waiting());
     let later = key.waiter(waiting());
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     let head = key.admitted(&head);
     let Access::Head(id) = preempted else {
         unreachable!()
@@ -90,30 +90,30 @@ fn a_preempted_head_returns_to_its_old_position() {
     assert_eq!(woken(&key.release(head)), [preempted.id, later.id]);
 }
 
-/// It returns when the new head is overdue. The waiters arrived later, so they are behind it.
+/// It returns when the new head has stalled. The waiters arrived later, so they are behind it.
 #[test]
 fn a_returning_caller_preempts_the_head_before_later_waiters() {
     let mut key = Key::new();
     let preempted = key.head(waiting());
     let head = key.waiter(waiting());
     let later = key.waiter(waiting());
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     key.admitted(&head);
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     let Access::Head(id) = preempted else {
         unreachable!()
     };
     assert_eq!(key.head(returning_at(waiting(), id)), preempted);
-    assert_eq!(key.waits(&later), Some(OVERDUE));
+    assert_eq!(key.waits(&later), Some(STALLED));
 }
 
 #[test]
-fn a_grant_makes_a_preempted_caller_the_head_again_if_its_successor_is_overdue() {
+fn a_grant_makes_a_preempted_caller_the_head_again_if_its_successor_has_stalled() {
     let mut key = Key::new();
     let preempted = key.head(waiting());
     let head = key.waiter(waiting());
     let later = key.waiter(waiting());
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     let head = key.admitted(&head);
     let lease = granted_lease(TTL);
     drop(key.queue.step_aside(head, lease.granted.instant()));
@@ -150,7 +150,7 @@ fn a_holder_whose_lease_is_lost_is_preempted() {
         woken(&key.release(holder)).is_empty(),
         "the old holder cannot release the new head's guard"
     );
-    assert_eq!(key.waits(&second), Some(OVERDUE));
+    assert_eq!(key.waits(&second), Some(STALLED));
 }
 
 #[test]
@@ -219,10 +219,10 @@ fn the_second_waiter_preempts_if_the_head_and_the_first_waiter_stall() {
     let second = key.waiter(waiting());
     assert_eq!(
         key.waits(&second),
-        Some(OVERDUE + TIMEOUT),
+        Some(STALLED + TIMEOUT),
         "the latest time for its next check"
     );
-    key.advance(OVERDUE);
+    key.advance(STALLED);
     assert_eq!(
         key.waits(&second),
         Some(TIMEOUT),
@@ -245,7 +245,7 @@ fn time_limit_of_the_head_counts_from_its_request() {
     let next = key.waiter(waiting());
     key.advance(TIMEOUT);
     key.queue.on_send(head, key.now);
-    assert_eq!(key.waits(&next), Some(OVERDUE));
+    assert_eq!(key.waits(&next), Some(STALLED));
 }
 
 #[test]

@@ -60,7 +60,9 @@ fn rejected_readers_are_admitted_together_after_a_shared_grant() {
     let writer = key.waiter(waiting());
     let late = key.waiter(returning());
     assert_eq!(
-        key.queue.share_turn(&tokio::sync::mpsc::channel(1).0).len(),
+        key.queue
+            .admit_readers(&tokio::sync::mpsc::channel(1).0)
+            .len(),
         3
     );
     assert_eq!(woken(&key.release(head)), [writer.id, late.id]);
@@ -162,7 +164,7 @@ fn the_result_of_a_concurrent_reader_is_not_shared_with_waiters() {
         woken(&key.queue.on_unreachable(concurrent, &timeout())),
         [] as [u64; 0]
     );
-    assert_eq!(key.waits(&waiter), Some(OVERDUE));
+    assert_eq!(key.waits(&waiter), Some(STALLED));
 }
 
 /// Guarantee 10: callers that would only be rejected send no requests.
@@ -178,6 +180,6 @@ fn a_writer_or_rejected_reader_queues_behind_a_shared_head() {
         let mut key = Key::new();
         shared_head(&mut key);
         let waiter = key.waiter(caller);
-        assert_eq!(key.waits(&waiter), Some(OVERDUE));
+        assert_eq!(key.waits(&waiter), Some(STALLED));
     }
 }

@@ -35,12 +35,12 @@ fn rejecting_a_try_only_caller_wakes_the_new_first_waiter() {
     let head = key.head(waiting());
     let caller = key.waiter(try_only());
     let waiter = key.waiter(waiting());
-    assert_eq!(key.waits(&waiter), Some(OVERDUE + TIMEOUT));
+    assert_eq!(key.waits(&waiter), Some(STALLED + TIMEOUT));
     assert_eq!(
         woken(&key.queue.on_held(head, None, true, key.now)),
         [caller.id, waiter.id]
     );
-    assert_eq!(key.waits(&waiter), Some(OVERDUE));
+    assert_eq!(key.waits(&waiter), Some(STALLED));
 }
 
 #[test]

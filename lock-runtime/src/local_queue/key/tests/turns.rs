@@ -10,7 +10,7 @@ fn only_the_writer_that_was_first_at_the_release_takes_the_turn() {
         let (holder, _lease) = key.holder();
         let [first, second] = [(); 2].map(|()| key.waiter(waiting()));
         key.queue
-            .pass_turn(holder, Turn::begin_at(key.now), key.now);
+            .pass_turn(holder, Turn::begin(key.now, 0), key.now);
         key.release(holder).notify();
         if has_left {
             key.queue.leave(first.id, key.now).notify();
@@ -44,7 +44,7 @@ fn key_stays_contended_during_a_turn() {
     let (holder, _lease) = key.holder();
     assert!(!key.queue.is_contended(key.now));
     key.queue
-        .pass_turn(holder, Turn::begin_at(key.now), key.now);
+        .pass_turn(holder, Turn::begin(key.now, 0), key.now);
     assert!(key.queue.is_contended(key.now));
 }
 

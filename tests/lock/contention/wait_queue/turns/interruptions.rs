@@ -10,7 +10,7 @@ async fn pause_after_the_release(path: Path) -> Backlog {
     let (backlog, guard) = Backlog::start(path).await;
     backlog.pass(Duration::ZERO).await;
     let is_in_turn =
-        |command: &tests::proxy::Command| command.words().contains(&"shares_turn".into());
+        |command: &tests::proxy::Command| command.words().contains(&"skips_queue".into());
     let proxy = &backlog.all.proxies[0];
     proxy.take_commands();
     proxy.next_where(is_in_turn, Fault::HoldRequest);

@@ -186,7 +186,7 @@ pub(super) async fn handed_off_in_turn(scene: &Scene<'_>) {
     let handoff = &hand_off(scene, holder_in_turn(scene), None).await[0];
     let is_fenced = scene.kind == Kind::Fenced;
     assert_eq!(uses_queue(handoff), is_fenced);
-    assert_eq!(has_argument(handoff, "shares_turn"), is_fenced);
+    assert_eq!(has_argument(handoff, "skips_queue"), is_fenced);
 }
 
 pub(super) async fn resent_in_turn(scene: &Scene<'_>) {

@@ -4,20 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::tuning::{
+    AGE_PER_PAUSE, LONGEST_POLL, LONGEST_SLEEP, RACING_POLL, SAME_EXPIRY, SHORTEST_POLL,
+};
 use crate::util::backoff::{Backoff, Jitter};
-
-/// The range of pauses. Each is shortened at random by up to half, so that waiters spread out.
-pub(crate) const SHORTEST_POLL: Duration = Duration::from_millis(10);
-pub(crate) const LONGEST_POLL: Duration = Duration::from_millis(250);
-/// Two expiries that differ by less than this, or than an eighth of the last pause, count as the
-/// same. Without this tolerance, network jitter would keep the pauses short.
-const SAME_EXPIRY: Duration = Duration::from_millis(5);
-
-/// The longest pause of a notified waiter, until the holder has had the key for [`AGE_PER_PAUSE`]
-/// times as long.
-const RACING_POLL: Duration = Duration::from_millis(8);
-/// The pauses then grow with the holder's age, so that a long holder costs few requests.
-const AGE_PER_PAUSE: u32 = 8;
 
 /// When a waiter sends its next request.
 #[derive(Clone, Copy)]
@@ -29,9 +19,10 @@ pub(crate) struct Poll {
 
 impl Poll {
     pub(crate) fn after(pause: Duration) -> Self {
+        let ignores_changes = false;
         Self {
             pause,
-            ignores_changes: false,
+            ignores_changes,
         }
     }
 }
@@ -52,9 +43,8 @@ pub(crate) struct Polling {
 
 impl Polling {
     pub(crate) fn new(seed: u64) -> Self {
-        let backoff = Backoff::new(SHORTEST_POLL, LONGEST_POLL);
         Self {
-            backoff,
+            backoff: Backoff::new(SHORTEST_POLL, LONGEST_POLL),
             jitter: Jitter::new(seed),
             expiry: None,
             paused: Duration::ZERO,
@@ -69,8 +59,8 @@ impl Polling {
         self.jitter.byte()
     }
 
-    /// Returns the next poll of a waiter that Redis notifies, or `None` while it has seen only one
-    /// holder of the key that blocks it. `holder` has the index of that key.
+    /// Returns the next poll of a waiter that Redis notifies. It does not poll while it has seen only
+    /// one holder of the key that blocks it. `holder` has the index of that key.
     ///
     /// A notified request arrives one round trip after the release, and so misses every yield of a
     /// process that is closer to Redis. A poll at a random time can hit one.
@@ -78,28 +68,28 @@ impl Polling {
         &mut self,
         holder: Option<(usize, &str)>,
         now: Instant,
-    ) -> Option<Poll> {
-        let is_new =
-            holder.is_some_and(
-                |(key, token)| match self.holder.replace((key, token.into())) {
-                    Some((same, before)) if same == key => *before != *token,
-                    // Other keys may be busy while one holder keeps this key for long.
-                    _ => {
-                        self.new_holder_at = None;
-                        false
-                    }
-                },
-            );
+    ) -> Poll {
+        let mut is_new = false;
+        if let Some((key, token)) = holder {
+            match self.holder.replace((key, token.into())) {
+                Some((same, before)) if same == key => is_new = *before != *token,
+                // Other keys may be busy while one holder keeps this key for long.
+                _ => self.new_holder_at = None,
+            }
+        }
         if is_new {
             self.new_holder_at = Some(now);
         }
-        let longest = RACING_POLL.max((now - self.new_holder_at?) / AGE_PER_PAUSE);
-        Some(Poll {
-            pause: longest * self.random() / 256,
+        let Some(new_holder_at) = self.new_holder_at else {
+            return Poll::after(LONGEST_SLEEP);
+        };
+        let longest = RACING_POLL.max((now - new_holder_at) / AGE_PER_PAUSE);
+        Poll {
+            pause: LONGEST_SLEEP.min(longest * self.random() / 256),
             // If a body takes one to two round trips, each notified request is still in flight at
             // the next release. Skipping some notifications breaks that rhythm.
             ignores_changes: is_new && self.random().is_multiple_of(3),
-        })
+        }
     }
 
     /// Records that a pause has ended without a notification.
@@ -112,10 +102,10 @@ impl Polling {
         std::mem::take(&mut self.is_poll_due)
     }
 
-    /// Stops the polls of a notified waiter, because the tokens that it has seen may not be holders.
-    pub(crate) fn forget_holders(&mut self) {
-        self.holder = None;
-        self.new_holder_at = None;
+    /// Stops the polls of a waiter that is queued, or that has seen tokens which may not be holders.
+    pub(crate) fn without_holders(&mut self) -> Poll {
+        (self.holder, self.new_holder_at) = (None, None);
+        Poll::after(LONGEST_SLEEP)
     }
 
     /// Returns the next pause of a waiter that Redis does not notify. It grows exponentially.
@@ -156,11 +146,8 @@ mod tests {
     fn notified_waiter_does_not_poll_behind_one_holder() {
         let mut polling = Polling::new(1);
         for holder in [None, Some((0, "a")), Some((0, "a")), None, Some((0, "a"))] {
-            assert!(
-                polling
-                    .beside_notifications(holder, Instant::now())
-                    .is_none()
-            );
+            let poll = polling.beside_notifications(holder, Instant::now());
+            assert_eq!(poll.pause, LONGEST_SLEEP);
         }
     }
 
@@ -172,7 +159,7 @@ mod tests {
         let (mut now, mut polls) = (began, 0);
         polling.beside_notifications(Some((0, "a")), now);
         while now - began < Duration::from_mins(1) {
-            let poll = polling.beside_notifications(Some((0, "b")), now).unwrap();
+            let poll = polling.beside_notifications(Some((0, "b")), now);
             assert!(
                 polls == 0 || !poll.ignores_changes,
                 "the release is noticed late"
@@ -181,7 +168,7 @@ mod tests {
             polls += 1;
         }
         assert!((90..180).contains(&polls), "{polls}");
-        let poll = polling.beside_notifications(Some((0, "c")), now).unwrap();
+        let poll = polling.beside_notifications(Some((0, "c")), now);
         assert!(poll.pause < Duration::from_millis(8));
     }
 

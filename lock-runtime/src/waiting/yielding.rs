@@ -1,5 +1,5 @@
-//! Client-side fairness between processes, for calls that have no queue in Redis, such as those with
-//! several keys or on a quorum.
+//! Fairness between processes for calls that have neither an entry in the server queue nor a turn, such
+//! as most with several keys and all on a quorum.
 //!
 //! Without it, the process that holds a lock would always win, because its next caller needs no
 //! notification. The rules give every process a chance, but no order:
@@ -11,31 +11,16 @@
 //!   rejected, its next burst doubles, up to [`BURST_ALONE`]. So a process that is alone loses only
 //!   a few percent of its time.
 //! - Redis notifies waiters in a fixed order, so a notified waiter yields for a random time.
-//! - A waiter with a longer round trip misses these yields, so it also polls (`lock/polling.rs`).
+//! - A waiter with a longer round trip misses these yields, so it also polls ([`polling`](super::polling)).
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a process may pass a contended key among its own callers. Passing it to another process
-/// costs a yield, so a burst has room for several short holds.
-const BURST: Duration = Duration::from_millis(12);
-/// The longest burst of a process that sees no other one.
-const BURST_ALONE: Duration = Duration::from_millis(64);
-/// A yield must last until a waiter in another process has been notified and its request has reached
-/// Redis. Near Redis, a waiter on a busy machine needs this long. Farther away it needs its round
-/// trip, which is unknown here, so a process also yields for at least one of its own round trips.
-const YIELD: Duration = Duration::from_millis(4);
-const YIELD_ALONE: Duration = Duration::from_millis(2);
-/// Polling waiters retry every 5 to 10 ms while a key changes holders.
-const YIELD_POLLING: Duration = Duration::from_millis(10);
-/// The first grant may include connecting, so it counts as at most this round trip.
-const FIRST_ROUND_TRIP: Duration = Duration::from_millis(10);
-/// A notified waiter yields for fewer than [`STEPS`] steps.
-const STEP: Duration = Duration::from_millis(1);
-const STEPS: u32 = 3;
-/// How long a rejection, and the state of an unused key, stay relevant.
-const MAX_AGE: Duration = Duration::from_secs(1);
+use super::tuning::{
+    BURST, BURST_ALONE, FIRST_ROUND_TRIP, MAX_AGE, STEP, STEPS, YIELD, YIELD_ALONE, YIELD_POLLING,
+};
+
 const CACHE_SIZE: usize = 128;
 
 /// One process's view of how a key is shared.
@@ -59,7 +44,6 @@ pub(crate) struct Fairness {
 
 impl Default for Fairness {
     fn default() -> Self {
-        let round_trip = Duration::ZERO;
         Self {
             began: None,
             burst: BURST_ALONE,
@@ -67,7 +51,7 @@ impl Default for Fairness {
             yield_round_trips: 1,
             rejected: None,
             polls: false,
-            round_trip,
+            round_trip: Duration::ZERO,
             round_trip_limit: None,
         }
     }
@@ -148,15 +132,15 @@ impl Fairness {
 /// The state of recently used keys, for a caller that returns a moment later. A colliding key
 /// replaces the older one.
 #[derive(Default)]
-pub(super) struct FairnessCache(Vec<Option<(u64, Instant, Fairness)>>);
+pub(crate) struct FairnessCache(Vec<Option<(u64, Instant, Fairness)>>);
 
 impl FairnessCache {
-    pub(super) fn insert(&mut self, hash: u64, fairness: Fairness, now: Instant) {
+    pub(crate) fn insert(&mut self, hash: u64, fairness: Fairness, now: Instant) {
         self.0.resize(CACHE_SIZE, None);
         self.0[index(hash)] = Some((hash, now, fairness));
     }
 
-    pub(super) fn get(&self, hash: u64, now: impl FnOnce() -> Instant) -> Fairness {
+    pub(crate) fn get(&self, hash: u64, now: impl FnOnce() -> Instant) -> Fairness {
         match self.0.get(index(hash)) {
             Some(Some((cached, at, fairness))) if *cached == hash && now() < *at + MAX_AGE => {
                 *fairness
