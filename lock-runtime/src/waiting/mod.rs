@@ -14,23 +14,30 @@
 //!
 //! The first in the key's *server queue*, a list in Redis with one entry for each waiting process. A
 //! release *reserves* the key for it (`advance` in `queue.lua`), and it *claims* the key with its next
-//! request. Urgency never changes that order. [`Queueing`] says whether a call can have an entry.
-//! Without one there is no order, and the first request after a release wins.
+//! request. Urgency never changes that order. Only an overdue call cuts in, with an entry of its own
+//! (`cut_in` in `queue_overdue.lua`). [`Queueing`] says whether a call can have an entry. Without one
+//! there is no order, and the first request after a release wins.
 //!
 //! # How long does a process keep the key?
 //!
-//! For its *turn*, in which its writers pass the key on among themselves. The turn lasts 20 ms for any
-//! caller, 120 ms for its backlog, and up to 1 s while its own callers are pressed and other processes
-//! have slack ([`Turn::covers`](turn::Turn::covers)). Each release asks
-//! [`pass_turn`](turn::pass_turn). Without an entry or a turn, a process instead keeps the key for a
-//! *burst*, and then *yields* by pausing ([`Fairness::yield_until`](yielding::Fairness::yield_until)).
+//! For its *turn*, in which its writers pass the key on among themselves
+//! ([`Turn::covers`](turn::Turn::covers)). The turn lasts at most:
+//!
+//! - 20 ms for any caller,
+//! - 120 ms for the callers that were waiting when it began,
+//! - 1 s if those are *pressed*, having used a quarter of their `wait`, while the waiters of all other
+//!   processes have *slack*, having used less than half of theirs.
+//!
+//! Without an entry or a turn, a process instead keeps the key for a *burst*, and then *yields* by
+//! pausing ([`Fairness::yield_until`](yielding::Fairness::yield_until)).
 //!
 //! # What room do outsiders get?
 //!
 //! Clients without an entry can only take a free key. So the release that ends a turn sometimes
 //! reserves nothing (`release` in `queue.lua`): for a *free window* of 4 ms every 173 ms, or for the
-//! round trip of an *open hand-off*. [`BusyPeriod::after_grant`](turn::BusyPeriod::after_grant) decides
-//! whether the next hand-off is open, and since when the key has had no such gap.
+//! round trip of an *open hand-off* to the next process.
+//! [`BusyPeriod::after_grant`](turn::BusyPeriod::after_grant) decides whether that hand-off is open,
+//! and since when the key has had no such gap.
 //!
 //! # When does a waiter ask again?
 //!
@@ -43,23 +50,29 @@
 //!
 //! # What is different for several keys?
 //!
-//! Such a call is an outsider until it is *overdue* ([`overdue::due_at`]), because it would keep free
-//! keys from others while it waits for the rest. It then gets entries and reservations
-//! ([`Overdue::on_send`](overdue::Overdue::on_send), and `gather` in `queue_overdue.lua`), and moves to
-//! a second local queue. Its turn can begin with any grant, and its release leaves no gap.
+//! Such a call is an outsider, because it would keep free keys from others while it waits for the
+//! rest. But a writer with at most 32 keys and a `wait` of at least 500 ms becomes *overdue*
+//! ([`overdue::due_at`]). It then moves to a second local queue, and gets entries and reservations
+//! ([`Overdue::on_send`](overdue::Overdue::on_send), and `gather` in `queue_overdue.lua`). Its turn
+//! can begin with any grant ([`turn::pass_turn`]), and its release starts no free window or open
+//! hand-off.
 //!
 //! # The path of a contended release
 //!
+//! The scripts are in `backend/redis/scripts/`, and `server_queue/` is beside that folder.
+//!
 //! | Step | Where |
 //! |---|---|
-//! | 1. The holder chooses what the next local caller does, and asks [`pass_turn`](turn::pass_turn). | `Release::plan` in `lock/release.rs` |
+//! | 1. The holder chooses what the next local caller does. If that is a writer, it asks [`turn::pass_turn`]. | `Release::plan` in `lock/release.rs`, through `pass_turn` in `backend/redis/mod.rs` |
 //! | 2. It executes that `ReleasePlan`. | `Release::send`, or `send_in_background` for a dropped guard |
-//! | 3. The backend builds a `QueueCall`. | `queued_release` or `send_handoff` in `backend/redis/server_queue/handoff.rs` |
-//! | 4. Redis releases. It leaves the keys free if the turn was passed on, and otherwise serves their queues. | `queue_dispatch.lua` in `backend/redis/scripts/`, which leads to `release_all` in `queue.lua` for several keys |
-//! | 5. The next local caller takes the turn, and sends its request ahead of the queue. | `Contender::send` in `lock/acquire/contender.rs` |
-//! | 6. Its grant carries the turn on to the next release. | `QueueOp::on_grant` in `backend/redis/server_queue/op.rs` |
+//! | 3. The backend builds a `QueueCall`. If it knows of no contention, it sends an ordinary release, and the path ends. | `execute_release` in `backend/redis/mod.rs`, then `queued_release` in `server_queue/handoff.rs` |
+//! | 4. Redis releases. It leaves the keys free if the turn was passed on, and otherwise reserves each for its first waiter. | `queue_dispatch.lua`, then `release_all` in `queue.lua` for several keys |
+//! | 5a. With the turn, the next local caller requests the free keys. | `Contender::send` in `lock/acquire/contender.rs`, then `queue_overdue.lua` for several keys, even if the call is not overdue |
+//! | 5b. Without it, a message wakes the first waiter, which claims its reservation. | `read_message` in `server_queue/mod.rs`, then `Contender::send` |
+//! | 6. The grant continues the turn, or begins a new one. | `QueueOp::on_grant` in `server_queue/op.rs` |
 //!
-//! A plain lock skips step 5, because its release carries the next caller's request.
+//! The awaited release of an exclusive lock on one key carries the next local caller's request, so
+//! `send_handoff` in `server_queue/handoff.rs` replaces steps 3 and 5a.
 
 pub(crate) mod overdue;
 pub(crate) mod polling;

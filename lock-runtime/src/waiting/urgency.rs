@@ -45,8 +45,10 @@ impl WaitSpan {
         self.began.checked_add(self.wait / SLACK_DIVISOR)
     }
 
-    pub(crate) fn urgency(self, now: Instant) -> Urgency {
-        Urgency::of(self.is_short(), self.slack_ends(), now)
+    /// An overdue call has no slack, because the keys that are reserved for it are idle.
+    pub(crate) fn urgency(self, is_overdue: bool, now: Instant) -> Urgency {
+        let slack_ends = is_overdue.then_some(now).or(self.slack_ends());
+        Urgency::of(self.is_short(), slack_ends, now)
     }
 }
 
@@ -77,8 +79,15 @@ mod tests {
             (Duration::MAX, 60_000, Urgency::Slack),
         ] {
             let began = Instant::now();
-            let urgency = WaitSpan { began, wait }.urgency(began + ms(waited));
+            let urgency = WaitSpan { began, wait }.urgency(false, began + ms(waited));
             assert_eq!(urgency, expected, "{waited} ms of {wait:?}");
         }
+    }
+
+    #[test]
+    fn overdue_call_has_no_slack() {
+        let (began, wait) = (Instant::now(), Duration::MAX);
+        let urgency = WaitSpan { began, wait }.urgency(true, began);
+        assert_eq!(urgency, Urgency::NoSlack);
     }
 }

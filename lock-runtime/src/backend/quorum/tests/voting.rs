@@ -52,7 +52,12 @@ async fn poll_queries_all_servers_at_once() {
 async fn rejection_tells_whether_a_minority_has_granted_the_request() {
     for held in [2, 3] {
         let servers = servers(3, Behaviour::default());
-        let (holder, options) = (target(), AcquireOptions::default());
+        // A poll asks all servers at once.
+        let options = AcquireOptions {
+            is_poll: true,
+            ..waiting()
+        };
+        let holder = target();
         for server in &servers[3 - held..] {
             server
                 .acquire(&holder, options, &InDoubt::default())

@@ -6,6 +6,7 @@ use futures_util::future::select;
 use super::*;
 use crate::backend::redis::replay::LoggedRelease;
 use crate::client::hooks::ServerObserver as _;
+use crate::waiting::urgency::{Urgency, WaitSpan};
 
 const RETENTION: Duration = Duration::from_mins(10);
 const RELEASES: Step = Replies("*0");
@@ -115,4 +116,17 @@ async fn fenced_handoff_only_releases_if_the_queue_is_unusable() {
     let reply = server.plays(&[Replies(":1")], handoff).await.unwrap();
     assert!(reply.next.is_none());
     assert_eq!(server.last_argument, *holder.token);
+}
+
+/// Guarantee 10: the next grant could not continue the turn, so each would begin another.
+#[tokio::test]
+async fn multi_key_lock_has_no_turn_if_the_queue_is_unusable() {
+    let (_server, mut backend) = Scripted::start(one_server).await;
+    backend.hooks = Arc::new(LockHooks::with_server_queue());
+    let mut held = target("a");
+    held.keys = ["a", "b"].into_iter().map(Arc::from).collect();
+    let (began, wait) = (Instant::now(), TIMEOUT);
+    let granted = began + wait / 2;
+    let next = Follower::new(WaitSpan { began, wait }, Urgency::NoSlack, granted);
+    assert!(backend.pass_turn(&held, granted, next).is_none());
 }

@@ -108,3 +108,16 @@ async fn overdue_call_may_replace_an_abandoned_token() {
     assert!(received[2].is_overdue);
     assert_eq!(received[2].abandoned, [token]);
 }
+
+/// Guarantee 10: the first call has the earliest deadline.
+#[tokio::test(start_paused = true)]
+async fn call_behind_a_long_holder_stays_ahead_of_later_calls() {
+    let replies = [Reply::HeldBy(1, 2_000); 3];
+    let (backend, manager) = Scripted::with_queue_support(QUEUES_OVERDUE, &replies);
+    let first = spawn(&manager, &["a", "b"], TTL);
+    sleep(MS * 200).await;
+    spawn(&manager, &["a", "c"], TTL);
+    assert!(first.await.unwrap());
+    let received = lock(&backend.received);
+    assert_eq!(received[3].token, received[0].token);
+}
