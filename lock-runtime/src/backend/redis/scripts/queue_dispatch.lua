@@ -8,4 +8,4 @@ elseif args.limit then
 elseif args.release then
   return release_all()
 end
-return queue_overdue(KEYS, ARGV)
+return queue_overdue()
