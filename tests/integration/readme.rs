@@ -14,6 +14,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, TempDir, eventually, temp_dir};
 
 mod service;
+mod two_instances;
 
 const REFERENCE: &str = "lock-runtime/docs/redis_lock.md";
 const TESTING: &str = "lock-runtime/docs/testing.md";
@@ -259,10 +260,14 @@ fn every_rust_example_is_tested() {
         .chain([service::end_of_main(), service::serializable_error()])
         .chain([postgres_recipe()])
         .chain(framework_recipes())
+        .chain(two_instances::examples())
         .collect();
     for (path, text) in pages() {
-        let is_compiled = doctested.contains(&format!("\"{}\"", path.display()))
-            || path == Path::new("README.zh-CN.md");
+        // `readmes_have_the_same_code` covers the translation.
+        if path == Path::new("README.zh-CN.md") {
+            continue;
+        }
+        let is_compiled = doctested.contains(&format!("\"{}\"", path.display()));
         for (language, code) in blocks(&text)
             .into_iter()
             .filter(|(language, _)| language.starts_with("rust"))
