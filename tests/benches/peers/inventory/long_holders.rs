@@ -52,11 +52,11 @@ async fn measure(may_queue: bool, wait: Duration, is_reader: bool) -> [f64; 2] {
         let guard = request.acquire(OnDrop::Release).await;
         held.push(guard.expect("the key is free"));
     }
-    let used = async || {
+    let server_cost = async || {
         let cpu = server_cpu::seconds(&mut [server.connection().await]).await;
         [cpu * 1e3, commands_executed(&server).await as f64]
     };
-    let before = used().await;
+    let before = server_cost().await;
     let calls = (0..CALLS).map(|call| {
         let keys = (0..KEYS).map(|key| format!("{call}:{key}"));
         waiter
@@ -67,7 +67,7 @@ async fn measure(may_queue: bool, wait: Duration, is_reader: bool) -> [f64; 2] {
     for result in join_all(calls).await {
         assert!(result.is_err_and(|error| error.is_busy()));
     }
-    let after = used().await;
+    let after = server_cost().await;
     [0, 1].map(|index| after[index] - before[index])
 }
 

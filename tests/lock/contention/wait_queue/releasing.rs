@@ -94,7 +94,7 @@ async fn hold_after_ok_delays_waiters_only_after_ok() {
 }
 
 /// A waiter is cancelled just after the lock was reserved for it, and a cart of its process replaces
-/// the reservation. That cart's release sends no message, so the next process must watch the key
+/// the reservation. That cart has had no notice, so the next process must retry and watch the key
 /// (guarantee 10).
 #[tokio::test]
 async fn waiter_notices_the_release_of_a_cart_that_has_replaced_a_reservation() {
