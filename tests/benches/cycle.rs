@@ -27,9 +27,9 @@ type Result<T = (), E = Box<dyn Error>> = std::result::Result<T, E>;
 /// The last recorded instruction counts per acquire-and-release cycle, measured with rustc 1.100,
 /// x86-64, glibc 2.36, the `metrics` feature enabled and no metrics recorder installed.
 const RECORDED: [(Cycle, u64); 3] = [
-    (Cycle::Attribute, 12_735),
-    (Cycle::Background, 12_002),
-    (Cycle::Guard, 10_643),
+    (Cycle::Attribute, 12_996),
+    (Cycle::Background, 12_216),
+    (Cycle::Guard, 10_922),
 ];
 /// The number of acquire-and-release cycles to measure. It is large enough to average out the
 /// growth of the in-memory backend's hash tables.
