@@ -13,8 +13,14 @@ use crate::types::options::Mode;
 /// The folder of the scripts, as an argument for [`path`].
 pub(crate) const SOURCES: &str = "../../lock-runtime/src/backend/redis/scripts";
 /// These files are parts of other scripts, whose tables cover them.
-pub(crate) const FRAGMENTS: [&str; 4] =
-    ["prelude", "queue_call", "queue_dispatch", "queue_entries"];
+pub(crate) const FRAGMENTS: [&str; 6] = [
+    "prelude",
+    "queue_call",
+    "queue_dispatch",
+    "queue_entries",
+    "queue_release",
+    "queue_turn",
+];
 
 pub(crate) struct Table {
     pub(crate) name: &'static str,

@@ -34,7 +34,7 @@
 //! # What room do outsiders get?
 //!
 //! Clients without an entry can only take a free key. So the release that ends a turn sometimes
-//! reserves nothing (`release` in `queue.lua`): for a *free window* of 4 ms every 173 ms, or for the
+//! reserves nothing (`queue_release.lua`): for a *free window* of 4 ms every 173 ms, or for the
 //! round trip of an *open hand-off* to the next process.
 //! [`BusyPeriod::after_grant`](turn::BusyPeriod::after_grant) decides whether that hand-off is open,
 //! and since when the key has had no such gap.
@@ -66,8 +66,8 @@
 //! | 1. The holder chooses what the next local caller does. If that is a writer, it asks [`turn::pass_turn`]. | `Release::plan` in `lock/release.rs`, through `pass_turn` in `backend/redis/mod.rs` |
 //! | 2. It executes that `ReleasePlan`. | `Release::send`, or `send_in_background` for a dropped guard |
 //! | 3. The backend builds a `QueueCall`. If it knows of no contention, it sends an ordinary release, and the path ends. | `execute_release` in `backend/redis/mod.rs`, then `queued_release` in `server_queue/handoff.rs` |
-//! | 4. Redis releases. It leaves the keys free if the turn was passed on, and otherwise reserves each for its first waiter. | `queue_dispatch.lua`, then `release_all` in `queue.lua` for several keys |
-//! | 5a. With the turn, the next local caller requests the free keys. | `Contender::send` in `lock/acquire/contender.rs`, then `queue_overdue.lua` for several keys, even if the call is not overdue |
+//! | 4. Redis releases. It leaves the keys free if the turn was passed on, and otherwise reserves each for its first waiter. | `queue_release.lua`, then `queue_turn.lua`, or else `release_one` or `release_all` in `queue.lua` |
+//! | 5a. With the turn, the next local caller requests the free keys. | `Contender::send` in `lock/acquire/contender.rs`, then `queue_turn.lua` |
 //! | 5b. Without it, a message wakes the first waiter, which claims its reservation. | `read_message` in `server_queue/mod.rs`, then `Contender::send` |
 //! | 6. The grant continues the turn, or begins a new one. | `QueueOp::on_grant` in `server_queue/op.rs` |
 //!

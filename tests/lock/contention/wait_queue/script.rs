@@ -413,8 +413,8 @@ async fn each_property_detects_a_broken_script() {
             EXCLUSION,
         ),
         (
-            "{args.token, args.ttl, '1',",
-            "{args.token, '900', '1',",
+            "{args.token, args.ttl, key_count,",
+            "{args.token, '900', key_count,",
             FULL_LEASE,
         ),
         ("math.max(fence + 1, ", "math.max(fence, ", NEW_FENCE),
@@ -437,8 +437,8 @@ async fn each_property_detects_a_broken_script() {
         ),
         ("if reservation then", "if false then", NO_ORPHAN),
         (
-            "{args.token, args.ttl, '1',",
-            "{args.token, '60000', '1',",
+            "{args.token, args.ttl, key_count,",
+            "{args.token, '60000', key_count,",
             PROGRESS,
         ),
     ] {
