@@ -16,9 +16,16 @@ pub(super) const CASE: &str = "long-holders";
 const CALLS: usize = 1_000;
 const KEYS: usize = 5;
 const TTL: Duration = Duration::from_mins(5);
-/// The `wait` in seconds, and whether the holders are readers. A call stays queued behind a reader.
-const CASES: [(u64, bool); 4] = [(1, false), (2, false), (25, false), (2, true)];
-/// The target behind exclusive holders, relative to calls that cannot queue.
+/// The `wait` in seconds, and whether the holders are readers.
+const CASES: [(u64, bool); 6] = [
+    (1, false),
+    (2, false),
+    (25, false),
+    (1, true),
+    (2, true),
+    (25, true),
+];
+/// The target, relative to calls that cannot queue.
 const MOST_COMMANDS: f64 = 2.0;
 
 /// Returns the CPU time of Redis in ms, and the commands that it executes, including those inside
@@ -85,9 +92,6 @@ pub(super) fn compare(bench: &Bench, report: &mut Report) {
         let cell = |at: usize| format!("{:.0} / {:.0} ({:.2})", with[at], without[at], ratios[at]);
         let holders = if is_reader { "readers" } else { "exclusive" };
         table.row([format!("{wait:?}"), holders.to_owned(), cell(0), cell(1)]);
-        if is_reader {
-            continue;
-        }
         report.check(
             CASE,
             FLAVOUR,

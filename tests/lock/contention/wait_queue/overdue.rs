@@ -165,6 +165,40 @@ async fn call_sends_no_requests_behind_a_long_exclusive_holder() {
     release(granted(overdue).await).await;
 }
 
+/// The first calls have 64 keys, so the last one is beside many overdue keys.
+#[tokio::test]
+async fn one_of_many_overdue_calls_queues_behind_readers_only_once_they_change() {
+    let two = Processes::<2>::patient().await;
+    let mut many = Vec::new();
+    for group in ["{shop}c", "{shop}d"] {
+        let reading = hold(reader(&two.locks[0], group)).await;
+        let keys = (1..32).map(|index| format!("{group}{index}"));
+        let request = two.locks[1].lock_all(keys.chain([group.into()]), TTL);
+        let call = tokio::spawn(request.wait(PATIENCE * 6).acquire(OnDrop::Release));
+        until_queued(&two.server, group, 32).await;
+        many.push((reading, call));
+    }
+    let first = hold(reader(&two.locks[0], A)).await;
+    let overdue = tokio::spawn(cart(&two.locks[1]).acquire(OnDrop::Release));
+    let requests = |key: String| {
+        let sent = two.proxies[1].commands();
+        sent.iter().filter(|it| it.is_script_on(&key)).count()
+    };
+    // The second request watches the key, and the third follows the move to the second local queue.
+    eventually("the call is overdue", PATIENCE, async || {
+        requests(format!("lock:{A}")) >= 3
+    })
+    .await;
+    assert_eq!(requests(format!("queue:lock:{A}")), 0);
+
+    let second = hold(reader(&two.locks[0], A)).await;
+    until_queued(&two.server, A, 2).await;
+    assert!(is_busy(reader(&two.locks[0], A)).await);
+    release(first).await;
+    release(second).await;
+    release(granted(overdue).await).await;
+}
+
 #[tokio::test]
 async fn only_one_of_two_overdue_calls_queues_and_both_are_served() {
     let three = Processes::<3>::patient().await;
