@@ -45,6 +45,11 @@ pub(crate) struct Overdue {
     /// caller that has preempted it.
     pub(crate) is_queued: bool,
     holders: Holders,
+    /// Readers or permit holders have refused every request, and their key has not changed. An
+    /// ordinary reply does not name them, so nothing else shows whether they are the same.
+    has_same_readers: bool,
+    /// The overdue calls of its process have so many keys that their entries would load Redis.
+    is_one_of_many: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -86,11 +91,25 @@ impl Overdue {
         (sent == Sent::Overdue).then(|| self.holders.slow(now))
     }
 
+    /// Call this before [`on_send`](Self::on_send) of a call in the second local queue, with the number
+    /// of keys there.
+    pub(crate) fn note_overdue_keys(&mut self, count: usize) {
+        self.is_one_of_many = count > tuning::FEW_OVERDUE_KEYS;
+    }
+
+    /// Call this when the key that blocks the call has changed. If its readers come and go, only an
+    /// entry keeps new ones out.
+    pub(crate) fn on_key_change(&mut self) {
+        self.has_same_readers = false;
+    }
+
     /// Returns from when the call's requests use the server queue. It could not join that behind a
-    /// long holder, so it keeps sending ordinary requests for as long as they name one.
+    /// long holder, so it keeps sending ordinary requests for as long as they name one. One of many
+    /// calls also does so behind the same readers, although later callers can then pass it.
     fn joins_at(&self, due_at: Option<Instant>, now: Instant) -> Option<Instant> {
         let is_ordinary = self.last_request == Some(Sent::Ordinary);
-        due_at.filter(|at| !(is_ordinary && self.holders.has_long(now.max(*at))))
+        let awaits_change = self.is_one_of_many && self.has_same_readers;
+        due_at.filter(|at| !(awaits_change || is_ordinary && self.holders.has_long(now.max(*at))))
     }
 
     pub(crate) fn on_held(
@@ -100,31 +119,15 @@ impl Overdue {
         refusal: Refusal<'_>,
         now: Instant,
     ) {
-        let is_first = self.last_request.is_none();
+        let names_nobody = refusal.blocker.is_none() && refusal.holders.is_empty();
+        self.has_same_readers =
+            names_nobody && (self.has_same_readers || self.last_request.is_none());
         let sent = *self.last_request.get_or_insert(Sent::Ordinary);
         self.is_queued = sent == Sent::Overdue && refusal.is_queued;
         if let Some(due_at) = due_at.filter(|_| sent != Sent::Poll) {
             let long_after = MOST_PATIENCE.min(wait / 100 * tuning::LONG_PERCENT);
-            if is_first {
-                self.holders.readers_long_at = Some(now + long_after);
-            }
             self.holders.note(refusal, due_at, long_after, now);
         }
-    }
-
-    /// Call this before [`on_send`](Self::on_send) of a call in the second local queue, with the number
-    /// of keys there. Without an entry, a call can lose its key to one more reader. So it accepts that
-    /// only if the entries of its process would load Redis.
-    pub(crate) fn note_overdue_keys(&mut self, count: usize) {
-        if count <= tuning::FEW_OVERDUE_KEYS {
-            self.holders.readers_long_at = None;
-        }
-    }
-
-    /// Call this when the key that blocks the call has changed. If its readers come and go, only an
-    /// entry keeps new ones out, so they never count as long again.
-    pub(crate) fn on_key_change(&mut self) {
-        self.holders.readers_long_at = None;
     }
 
     /// Returns when the call has to send a request even if no key changes: when it becomes overdue,
@@ -145,9 +148,6 @@ struct Holders {
     are_all: bool,
     /// When the last request named the slow holders.
     named_at: Option<Instant>,
-    /// When the readers or permit holders that refused the call's first request become long. An
-    /// ordinary reply does not name them, so they count as one holder until their key changes.
-    readers_long_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -177,12 +177,10 @@ impl Holders {
         self.by_value = values
             .map(|value| (value.to_vec(), sighting(value)))
             .collect();
-        self.readers_long_at = self.readers_long_at.filter(|_| self.by_value.is_empty());
     }
 
     fn has_long(&self, now: Instant) -> bool {
-        let named = self.by_value.values().map(|it| it.long_at);
-        named.chain(self.readers_long_at).any(|at| at <= now)
+        self.by_value.values().any(|it| it.long_at <= now)
     }
 
     /// Returns when the call's patience with a holder next ends, counted from the last request.

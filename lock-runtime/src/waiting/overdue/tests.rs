@@ -116,10 +116,9 @@ fn holder_is_long_after_900_ms_or_nearly_half_of_the_wait() {
 
 /// Guarantee 10: only an entry keeps new readers out.
 #[test]
-fn readers_are_long_only_beside_many_overdue_keys_and_until_their_key_changes() {
-    let queues = |first_refusal_ms: u32, keys: usize, meanwhile: fn(&mut Call)| {
+fn one_of_many_calls_queues_behind_readers_only_once_their_key_has_changed() {
+    let queues = |keys: usize, meanwhile: fn(&mut Call)| {
         let mut call = Call::new(30_000);
-        call.now += MS * first_refusal_ms;
         call.refuse(Refusal::default());
         meanwhile(&mut call);
         call.now = due_at(call.span).unwrap();
@@ -127,11 +126,11 @@ fn readers_are_long_only_beside_many_overdue_keys_and_until_their_key_changes() 
         call.overdue.note_overdue_keys(keys);
         call.send(false).is_some()
     };
-    assert!(!queues(100, 65, |_| {}));
-    assert!(queues(101, 65, |_| {}), "seen for less than 900 ms");
-    assert!(queues(0, 64, |_| {}));
-    assert!(queues(0, 65, |call| call.overdue.on_key_change()));
-    assert!(queues(0, 65, |call| call.held_by("F")));
+    assert!(!queues(65, |_| {}));
+    assert!(queues(64, |_| {}));
+    assert!(queues(65, |call| call.overdue.on_key_change()));
+    assert!(queues(65, |call| call.held_by("F")));
+    assert!(queues(65, |call| call.behind(&["F"], false)));
 }
 
 /// Guarantee 10: a call that a rival keeps out of the queues polls many times for each holder.

@@ -189,6 +189,7 @@ async fn one_of_many_overdue_calls_queues_behind_readers_only_once_they_change()
         requests(format!("lock:{A}")) >= 3
     })
     .await;
+    two.receive_notifications(1).await;
     assert_eq!(requests(format!("queue:lock:{A}")), 0);
 
     let second = hold(reader(&two.locks[0], A)).await;
