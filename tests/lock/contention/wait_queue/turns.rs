@@ -7,7 +7,7 @@
 mod interruptions;
 
 use lock_runtime::LockRequest;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::advance;
 
 use super::*;
@@ -62,6 +62,8 @@ struct Backlog {
     path: Path,
     /// Each returns its process and its guard.
     callers: JoinSet<(usize, LockGuard)>,
+    /// In the order of the calls.
+    handles: Vec<AbortHandle>,
     _frozen: std::sync::mpsc::Sender<()>,
 }
 
@@ -76,6 +78,7 @@ impl Backlog {
             all,
             path,
             callers: JoinSet::new(),
+            handles: Vec::new(),
             _frozen: freeze_clock(),
         };
         for caller in 1..=CALLERS {
@@ -90,8 +93,8 @@ impl Backlog {
 
     fn call(&mut self, process: usize, request: LockRequest) {
         let acquire = request.acquire(OnDrop::Release);
-        self.callers
-            .spawn(async move { (process, acquire.await.unwrap()) });
+        let call = async move { (process, acquire.await.unwrap()) };
+        self.handles.push(self.callers.spawn(call));
     }
 
     /// Adds a caller to another process, and waits until Redis has its request.

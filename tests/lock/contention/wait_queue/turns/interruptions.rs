@@ -76,6 +76,41 @@ fn request_of_a_cancelled_caller_leaves_nothing_behind() {
     });
 }
 
+/// In an overload, callers keep leaving during their hand-offs. A new turn each time would starve
+/// the other processes.
+#[test]
+fn caller_that_replaces_an_abandoned_hand_off_begins_no_turn() {
+    on_paths(&[Path::HandOff, Path::Fenced], async |path| {
+        let (mut backlog, guard) = Backlog::start(path).await;
+        // A process uses the queue for its requests only if Redis has refused it lately.
+        backlog.pass(BODY * 4).await;
+        path.end(guard).await;
+        release(backlog.next().await.1).await;
+        let (_, guard) = backlog.next().await;
+        backlog.join(1, WAIT * 3).await;
+        backlog.pass(Duration::ZERO).await;
+
+        let proxy = &backlog.all.proxies[0];
+        proxy.take_commands();
+        proxy.replies(Flow::Hold);
+        let ending = tokio::spawn(path.end(guard));
+        proxy.wait_for_where(|it| it.is_script_on(KEY)).await;
+        backlog.handles[2].abort();
+        assert!(backlog.callers.join_next().await.unwrap().is_err());
+        // The next caller's request overtakes the cleanup.
+        let is_cleanup = |command: &tests::proxy::Command| {
+            command.words().contains(&"release".into())
+                && !command.words().contains(&"token".into())
+        };
+        proxy.next_where(is_cleanup, Fault::HoldRequest);
+        proxy.replies(Flow::Pass);
+        ending.await.unwrap();
+        let (process, guard) = backlog.next().await;
+        assert_eq!(process, 0, "{path:?}");
+        assert_eq!(backlog.bodies_in_the_turn(guard).await, 1, "{path:?}");
+    });
+}
+
 #[tokio::test]
 async fn caller_that_finds_the_key_taken_joins_the_queue() {
     let backlog = pause_after_the_release(Path::DroppedGuard).await;
