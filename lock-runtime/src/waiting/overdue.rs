@@ -45,9 +45,9 @@ pub(crate) struct Overdue {
     /// caller that has preempted it.
     pub(crate) is_queued: bool,
     holders: Holders,
-    /// Readers or permit holders have refused every request, and their key has not changed. An
-    /// ordinary reply does not name them, so nothing else shows whether they are the same.
-    has_same_readers: bool,
+    /// A key that blocked the call has changed. An ordinary reply names no readers or permit holders,
+    /// so nothing else shows that they come and go.
+    has_seen_change: bool,
     /// The overdue calls of its process have so many keys that their entries would load Redis.
     is_one_of_many: bool,
 }
@@ -97,19 +97,18 @@ impl Overdue {
         self.is_one_of_many = count > tuning::FEW_OVERDUE_KEYS;
     }
 
-    /// Call this when the key that blocks the call has changed. If its readers come and go, only an
-    /// entry keeps new ones out.
+    /// Call this when the key that blocks the call has changed.
     pub(crate) fn on_key_change(&mut self) {
-        self.has_same_readers = false;
+        self.has_seen_change = true;
     }
 
     /// Returns from when the call's requests use the server queue. It could not join that behind a
     /// long holder, so it keeps sending ordinary requests for as long as they name one. One of many
-    /// calls also does so behind the same readers, although later callers can then pass it.
+    /// calls also does so until its key changes, although later callers can then pass it.
     fn joins_at(&self, due_at: Option<Instant>, now: Instant) -> Option<Instant> {
         let is_ordinary = self.last_request == Some(Sent::Ordinary);
-        let awaits_change = self.is_one_of_many && self.has_same_readers;
-        due_at.filter(|at| !(awaits_change || is_ordinary && self.holders.has_long(now.max(*at))))
+        let awaits_change = self.is_one_of_many && !self.has_seen_change;
+        due_at.filter(|at| !(is_ordinary && (awaits_change || self.holders.has_long(now.max(*at)))))
     }
 
     pub(crate) fn on_held(
@@ -119,9 +118,6 @@ impl Overdue {
         refusal: Refusal<'_>,
         now: Instant,
     ) {
-        let names_nobody = refusal.blocker.is_none() && refusal.holders.is_empty();
-        self.has_same_readers =
-            names_nobody && (self.has_same_readers || self.last_request.is_none());
         let sent = *self.last_request.get_or_insert(Sent::Ordinary);
         self.is_queued = sent == Sent::Overdue && refusal.is_queued;
         if let Some(due_at) = due_at.filter(|_| sent != Sent::Poll) {

@@ -141,7 +141,7 @@ pub(crate) const MOST_PATIENCE: Duration = RESERVATION;
 /// A holder is also long after this percentage of the call's `wait`, which is just before it is overdue.
 pub(crate) const LONG_PERCENT: u32 = 45;
 /// While the overdue calls of a process have at most this many keys in all, their entries cost Redis
-/// little. Beyond that, a call queues behind readers only once their key has changed.
+/// little. Beyond that, a call queues only once the key that blocks it has changed.
 pub(crate) const FEW_OVERDUE_KEYS: usize = 2 * MAX_QUEUED_KEYS;
 /// How long a head with several keys may keep single-key writers from joining the server queue.
 pub(crate) const PASS_AFTER: Duration = ms(400);

@@ -114,23 +114,26 @@ fn holder_is_long_after_900_ms_or_nearly_half_of_the_wait() {
     }
 }
 
-/// Guarantee 10: only an entry keeps new readers out.
+/// Guarantee 10: only an entry keeps new readers out, but each costs a request every second.
 #[test]
-fn one_of_many_calls_queues_behind_readers_only_once_their_key_has_changed() {
+fn one_of_many_calls_queues_only_once_its_key_has_changed() {
     let queues = |keys: usize, meanwhile: fn(&mut Call)| {
         let mut call = Call::new(30_000);
-        call.refuse(Refusal::default());
-        meanwhile(&mut call);
         call.now = due_at(call.span).unwrap();
         call.refuse(Refusal::default());
+        meanwhile(&mut call);
         call.overdue.note_overdue_keys(keys);
         call.send(false).is_some()
     };
     assert!(!queues(65, |_| {}));
+    assert!(!queues(65, |call| call.held_by("F")));
     assert!(queues(64, |_| {}));
     assert!(queues(65, |call| call.overdue.on_key_change()));
-    assert!(queues(65, |call| call.held_by("F")));
-    assert!(queues(65, |call| call.behind(&["F"], false)));
+    let has_queued_before = |call: &mut Call| {
+        call.send(false).unwrap();
+        call.behind(&["F"], true);
+    };
+    assert!(queues(65, has_queued_before));
 }
 
 /// Guarantee 10: a call that a rival keeps out of the queues polls many times for each holder.
