@@ -53,9 +53,10 @@
 //! Such a call is an outsider, because it would keep free keys from others while it waits for the
 //! rest. But a writer with at most 32 keys and a `wait` of at least 500 ms becomes *overdue*
 //! ([`overdue::due_at`]). It then moves to a second local queue, and gets entries and reservations
-//! ([`Overdue::on_send`](overdue::Overdue::on_send), and `gather` in `queue_overdue.lua`). Its turn
-//! can begin with any grant ([`turn::pass_turn`]), and its release starts no free window or open
-//! hand-off.
+//! ([`Overdue::on_send`](overdue::Overdue::on_send), and `gather` in `queue_overdue.lua`). If the overdue
+//! calls of its process have more than 64 keys, it first waits for the key that blocks it to change.
+//! Its turn can begin with any grant ([`turn::pass_turn`]), and its release starts no free window or
+//! open hand-off.
 //!
 //! # The path of a contended release
 //!

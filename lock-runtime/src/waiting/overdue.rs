@@ -48,7 +48,7 @@ pub(crate) struct Overdue {
     /// A key that blocked the call has changed. An ordinary reply names no readers or permit holders,
     /// so nothing else shows that they come and go.
     has_seen_change: bool,
-    /// The overdue calls of its process have so many keys that their entries would load Redis.
+    /// The overdue calls of its process have more than [`tuning::FEW_OVERDUE_KEYS`] keys.
     is_one_of_many: bool,
 }
 
