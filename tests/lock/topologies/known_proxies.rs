@@ -131,35 +131,39 @@ async fn unsafe_settings_are_reported_behind_each_proxy() {
 }
 
 /// The handshake has not tried a script, so the first release is the first to find out.
+pub(super) async fn assert_calls_fail_until_scripts_are_allowed(
+    server: &RedisServer,
+    url: &str,
+    denials: &str,
+) {
+    let acl = async |rules: &str| {
+        let mut command = vec!["ACL", "SETUSER", "default"];
+        command.extend(rules.split(' '));
+        server.call::<()>(&command).await;
+    };
+    acl(denials).await;
+    let locks = patient().connect(url).await.unwrap();
+    let acquire = |key| locks.lock(key, TTL).acquire(OnDrop::Release);
+    let first = acquire("first").await.unwrap();
+    assert_eq!(first.release().await, ReleaseOutcome::Unknown);
+
+    let error = acquire("second").await.unwrap_err();
+    let advice = "allow the commands EVAL and EVALSHA";
+    assert!(error.to_string().contains(advice), "{error}");
+    assert_eq!(server.keys("lock:*").await, ["lock:first"]);
+    acl("+@scripting").await;
+    lock_and_release(&locks).await;
+}
+
 #[tokio::test]
 async fn calls_fail_after_the_first_release_until_the_server_allows_scripts() {
     for double in ALL {
-        let server = RedisServer::start().await;
-        let acl = async |rule| {
-            server
-                .call::<()>(&["ACL", "SETUSER", "default", rule])
-                .await;
-        };
-        acl("-@scripting").await;
-        let proxy = double.start(&server);
-        let locks = patient().connect(&proxy.url()).await.unwrap();
-        let first = locks
-            .lock("first", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
-        assert_eq!(first.release().await, ReleaseOutcome::Unknown, "{double:?}");
-
-        let error = locks
-            .lock("second", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap_err();
-        let advice = "allow the commands EVAL and EVALSHA";
-        assert!(error.to_string().contains(advice), "{double:?}: {error}");
-        assert_eq!(server.keys("lock:*").await, ["lock:first"]);
-        acl("+@scripting").await;
-        lock_and_release(&locks).await;
+        for denials in ["-@scripting", "-eval -script|load"] {
+            println!("{double:?}: {denials}");
+            let server = RedisServer::start().await;
+            let proxy = double.start(&server);
+            assert_calls_fail_until_scripts_are_allowed(&server, &proxy.url(), denials).await;
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, TempDir, eventually, free_port, temp_dir};
 
+use super::known_proxies::assert_calls_fail_until_scripts_are_allowed;
 use crate::contention::fairness::bursts::assert_every_process_gets_a_share;
 use crate::safety::conformance::{Managers, assert_conformance};
 
@@ -144,6 +145,19 @@ async fn waiting_inspecting_and_releasing_through_twemproxy_need_no_reconnect() 
     assert!(locks.inspect("order:1").await.unwrap().is_some());
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     assert_eq!(counter.accepted(), accepted);
+}
+
+/// Guarantee 9: twemproxy disconnects on a script without keys, and on `SCRIPT LOAD`. So `EVALSHA`
+/// alone is of no use there.
+#[tokio::test]
+async fn calls_through_twemproxy_fail_only_until_the_server_allows_scripts() {
+    for denial in ["-@scripting", "-eval"] {
+        println!("{denial}");
+        let server = RedisServer::start().await;
+        let twemproxy = Twemproxy::start(&server, None).await;
+        let url = format!("redis://127.0.0.1:{}", twemproxy.port);
+        assert_calls_fail_until_scripts_are_allowed(&server, &url, denial).await;
+    }
 }
 
 #[tokio::test]
