@@ -131,11 +131,12 @@ impl Load {
     }
 }
 
-/// Returns the number `N` of each `lock:call:N` key on the servers.
+/// Returns the number `N` of each `lock:call:N` and `lock:call:N:second` key on the servers.
 pub(super) async fn stored_keys(deployment: &Deployment) -> Vec<usize> {
     let keys = deployment.keys("lock:call:*").await;
+    let number = |key: &String| key.split(':').nth(2)?.parse().ok();
     keys.iter()
-        .filter_map(|key| key.strip_prefix("lock:call:")?.parse().ok())
+        .map(|key| number(key).unwrap_or_else(|| panic!("{key} is not the key of a call")))
         .collect()
 }
 
