@@ -31,8 +31,6 @@ pub(super) struct Negotiation {
     script_form: Option<ScriptForm>,
     /// How many attempts the server has rejected because of their form.
     rejected_forms: u8,
-    /// `SCRIPT LOAD` has been tried for this request.
-    has_tried_load: bool,
     /// An earlier attempt may have been executed.
     pub(super) is_repeat: bool,
 }
@@ -42,7 +40,6 @@ impl Negotiation {
     pub(super) fn restart(&mut self) {
         self.script_form = None;
         self.rejected_forms = 0;
-        self.has_tried_load = false;
     }
 
     /// Encodes the next attempt.
@@ -131,16 +128,14 @@ impl Negotiation {
                 }
             }
             Form::Script(ScriptForm::Hash) if error::is_no_script(error) => {
-                if let Some(owned) = owned.filter(|_| self.has_tried_load) {
-                    owned.server.scripts.note(ScriptForm::Hash, Some(error));
-                }
                 let hash = self.script(command, connection, ScriptForm::Hash);
                 let follows_upload = self.script_form.is_none()
                     && owned.is_some_and(|owned| !owned.uploads.begin(&hash, sent));
                 match owned {
                     _ if follows_upload => ScriptForm::Hash,
                     Some(owned) if self.is_unsafe_as_text(command, connection, owned) => {
-                        self.load(command, connection, owned)
+                        owned.load_script(self.script(command, connection, ScriptForm::Text));
+                        ScriptForm::Hash
                     }
                     _ => ScriptForm::Text,
                 }
@@ -156,7 +151,7 @@ impl Negotiation {
 
     /// Returns the other way to run the script, unless the server is known to deny both.
     fn form_after_denial(
-        &mut self,
+        &self,
         command: &dyn Command,
         connection: &Connection,
         script_form: ScriptForm,
@@ -171,19 +166,10 @@ impl Negotiation {
         }
         match script_form {
             ScriptForm::Hash => Some(ScriptForm::Text),
-            ScriptForm::Text => Some(self.load(command, connection, owned)),
+            ScriptForm::Text => {
+                owned.load_script(self.script(command, connection, ScriptForm::Text));
+                Some(ScriptForm::Hash)
+            }
         }
-    }
-
-    /// Uploads the request's script without `EVAL`, and returns the form that then runs it.
-    fn load(
-        &mut self,
-        command: &dyn Command,
-        connection: &Connection,
-        owned: &Owned,
-    ) -> ScriptForm {
-        owned.load_script(self.script(command, connection, ScriptForm::Text));
-        self.has_tried_load = true;
-        ScriptForm::Hash
     }
 }

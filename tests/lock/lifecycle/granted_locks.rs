@@ -108,6 +108,37 @@ async fn locks_work_if_either_eval_or_evalsha_is_disabled() {
 }
 
 #[tokio::test]
+async fn failed_upload_is_repeated_on_a_server_without_eval() {
+    let server = RedisServer::start().await;
+    server
+        .call::<()>(&["ACL", "SETUSER", "default", "-eval"])
+        .await;
+    let proxy = Proxy::start(server.port());
+    let locks = patient().connect(&proxy.url()).await.unwrap();
+    let request = locks.lock("order:1", TTL);
+    let guard = request.acquire(OnDrop::Release).await.unwrap();
+
+    proxy.next("SCRIPT", Fault::error("BUSY Redis is busy"));
+    guard.extend(TTL).await.unwrap();
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
+}
+
+/// Guarantee 9.
+#[tokio::test]
+async fn calls_succeed_once_scripts_can_be_uploaded_without_eval() {
+    let server = RedisServer::start().await;
+    let acl = ["ACL", "SETUSER", "default", "-eval"];
+    server.call::<()>(&[&acl[..], &["-script"]].concat()).await;
+    let locks = patient().connect(&server.url()).await.unwrap();
+    let acquire = || locks.lock("order:1", TTL).acquire(OnDrop::Release);
+    assert!(acquire().await.unwrap_err().is_unavailable());
+
+    server.call::<()>(&[&acl[..], &["+script"]].concat()).await;
+    let guard = acquire().await.unwrap();
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
+}
+
+#[tokio::test]
 async fn no_lock_is_granted_while_scripts_are_forbidden() {
     for rules in [&["-@scripting"][..], &["-eval", "-script"]] {
         let server = RedisServer::start().await;

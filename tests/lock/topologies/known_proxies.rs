@@ -131,17 +131,13 @@ async fn unsafe_settings_are_reported_behind_each_proxy() {
 }
 
 /// The handshake has not tried a script, so the first release is the first to find out.
-pub(super) async fn assert_calls_fail_until_scripts_are_allowed(
-    server: &RedisServer,
-    url: &str,
-    denials: &str,
-) {
-    let acl = async |rules: &str| {
-        let mut command = vec!["ACL", "SETUSER", "default"];
-        command.extend(rules.split(' '));
-        server.call::<()>(&command).await;
+pub(super) async fn assert_calls_fail_until_scripts_are_allowed(server: &RedisServer, url: &str) {
+    let acl = async |rule| {
+        server
+            .call::<()>(&["ACL", "SETUSER", "default", rule])
+            .await;
     };
-    acl(denials).await;
+    acl("-@scripting").await;
     let locks = patient().connect(url).await.unwrap();
     let acquire = |key| locks.lock(key, TTL).acquire(OnDrop::Release);
     let first = acquire("first").await.unwrap();
@@ -158,12 +154,10 @@ pub(super) async fn assert_calls_fail_until_scripts_are_allowed(
 #[tokio::test]
 async fn calls_fail_after_the_first_release_until_the_server_allows_scripts() {
     for double in ALL {
-        for denials in ["-@scripting", "-eval -script|load"] {
-            println!("{double:?}: {denials}");
-            let server = RedisServer::start().await;
-            let proxy = double.start(&server);
-            assert_calls_fail_until_scripts_are_allowed(&server, &proxy.url(), denials).await;
-        }
+        println!("{double:?}");
+        let server = RedisServer::start().await;
+        let proxy = double.start(&server);
+        assert_calls_fail_until_scripts_are_allowed(&server, &proxy.url()).await;
     }
 }
 

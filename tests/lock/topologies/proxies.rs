@@ -147,17 +147,13 @@ async fn waiting_inspecting_and_releasing_through_twemproxy_need_no_reconnect() 
     assert_eq!(counter.accepted(), accepted);
 }
 
-/// Guarantee 9: twemproxy disconnects on a script without keys, and on `SCRIPT LOAD`. So `EVALSHA`
-/// alone is of no use there.
+/// Guarantee 9: twemproxy disconnects on a script without keys, and on `SCRIPT LOAD`.
 #[tokio::test]
 async fn calls_through_twemproxy_fail_only_until_the_server_allows_scripts() {
-    for denial in ["-@scripting", "-eval"] {
-        println!("{denial}");
-        let server = RedisServer::start().await;
-        let twemproxy = Twemproxy::start(&server, None).await;
-        let url = format!("redis://127.0.0.1:{}", twemproxy.port);
-        assert_calls_fail_until_scripts_are_allowed(&server, &url, denial).await;
-    }
+    let server = RedisServer::start().await;
+    let twemproxy = Twemproxy::start(&server, None).await;
+    let url = format!("redis://127.0.0.1:{}", twemproxy.port);
+    assert_calls_fail_until_scripts_are_allowed(&server, &url).await;
 }
 
 #[tokio::test]
