@@ -85,9 +85,15 @@ fn caller_that_replaces_an_abandoned_hand_off_begins_no_turn() {
         // A process uses the queue for its requests only if Redis has refused it lately.
         backlog.pass(BODY * 4).await;
         path.end(guard).await;
-        release(backlog.next().await.1).await;
         let (_, guard) = backlog.next().await;
-        backlog.join(1, WAIT * 3).await;
+        // This caller queues with the release. Otherwise a grant after a free window would find no
+        // waiter, and begin no turn.
+        let second = backlog.all.locks[1].lock("order:1", TTL).wait(WAIT * 3);
+        backlog.call(1, second);
+        backlog.pass(BODY).await;
+        release(guard).await;
+        let (process, guard) = backlog.next().await;
+        assert_eq!(process, 0, "{path:?}");
         backlog.pass(Duration::ZERO).await;
 
         let proxy = &backlog.all.proxies[0];
