@@ -70,6 +70,36 @@ const OVERWRITING_SET: &str = "
     end
 ";
 
+/// Redis gives the `PTTL` that Kvrocks reports for a set whose last member was removed.
+#[tokio::test]
+async fn release_of_a_removed_read_lock_is_not_an_error() {
+    // The tested version rejects read locks.
+    if version().starts_with("kvrocks") {
+        return;
+    }
+    let server = RedisServer::start().await;
+    let proxy = Proxy::start(server.port());
+    let locks = patient().connect(&proxy.url()).await.unwrap();
+    proxy.every("EVAL", Fault::PrependToScript(EMPTIED_SET));
+    proxy.every("EVALSHA", Fault::error("NOSCRIPT No matching script"));
+    for lock in [locks.lock("a", TTL), locks.lock_all(["a", "b"], TTL)] {
+        let guard = lock.shared().acquire(OnDrop::Release).await.unwrap();
+        assert!(locks.remove("a", guard.token()).await.unwrap());
+        assert!(locks.inspect("a").await.unwrap().is_none());
+        assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
+        assert_eq!(server.keys("lock:*").await, [""; 0]);
+    }
+}
+
+const EMPTIED_SET: &str = "
+    local real = redis
+    local redis = setmetatable({}, {__index = real})
+    function redis.call(name, ...)
+      local reply = real.call(name, ...)
+      return name == 'PTTL' and reply == -2 and 7000 or reply
+    end
+";
+
 /// Guarantee 14: Kvrocks sends messages as arrays, which look like replies.
 #[tokio::test]
 async fn message_is_not_taken_for_a_reply() {

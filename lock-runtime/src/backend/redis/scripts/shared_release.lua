@@ -29,8 +29,10 @@ for i, key in ipairs(KEYS) do
   if not expiry or expiry <= now then
     lost[#lost + 1] = i
     -- An acquisition may have removed this token as abandoned, which leaves the key's expiry too late.
-    if (expiry or not score) and redis.call('PTTL', key) >= 0 then
-      redis.call('PEXPIREAT', key, ms(last_expiry(key)))
+    -- Kvrocks still reports that expiry when the set is empty.
+    local last = (expiry or not score) and redis.call('PTTL', key) >= 0 and last_expiry(key)
+    if last then
+      redis.call('PEXPIREAT', key, ms(last))
     end
   elseif ARGV[2] == '0' then
     local last = last_expiry(key, member)
