@@ -9,6 +9,7 @@ mod full_server;
 mod handshake;
 mod late_requests;
 mod notifications_rejected;
+mod silent_renewal;
 
 use std::time::Duration;
 

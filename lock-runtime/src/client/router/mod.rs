@@ -46,8 +46,8 @@ pub(crate) struct Route {
     pub(crate) priority: Priority,
     /// How many times an error reply has redirected the request.
     pub(crate) hops: u8,
-    /// The target of an `ASK`, for the next attempt only. It may own no slot, and so be missing
-    /// from the map.
+    /// The target of an `ASK`, until an attempt fails for a reason other than its form. It may own no
+    /// slot, and so be missing from the map.
     pub(crate) importing: Option<Arc<Node>>,
 }
 
@@ -92,11 +92,12 @@ impl Router {
 
     /// Returns this runtime's connection for the route if it is already open.
     pub(crate) fn ready(&self, route: &Route, runtime: &Handle) -> Option<Connection> {
-        match self {
+        let connection = match self {
             Self::Single(node) => node.usable(route.lane, runtime.id()),
             Self::Cluster(cluster) => cluster.ready(route, runtime),
             Self::External(connection) => Some(connection.clone()),
-        }
+        };
+        connection.filter(|connection| !connection.is_bypassed_by(route.priority))
     }
 
     /// Returns a connection for the route, and opens it if necessary.

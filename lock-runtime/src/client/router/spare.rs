@@ -2,7 +2,8 @@
 //!
 //! A dead connection and a stalled server look the same, and only a *spare* connection tells them
 //! apart. One task for each connection waits until it stops replying, and then opens a spare one.
-//! The connection that replies first stays in service.
+//! The connection that replies first stays in service. If the spare one fails to open, renewals
+//! [bypass](crate::client::connection::health) the silent one.
 //!
 //! A new connection costs a server as much as 30 commands. So each server has at most one spare
 //! connection opening at a time, and the attempts become rarer as the silence lasts. An attempt
@@ -176,6 +177,7 @@ impl Supervisor {
                 self.health.silence_started().await;
                 // Boxed, so that an idle connection does not hold the state of a handshake.
                 select(pin!(self.health.silence_ended()), Box::pin(self.replace())).await;
+                self.health.set_bypassed(false);
             }
         })
     }
@@ -200,9 +202,17 @@ impl Supervisor {
                     &self.handshake.server.urgency,
                 )
                 .await;
+            let replies = self.replies_of_node();
             let open = self.endpoint.open(&self.handshake);
-            if let Ok(Ok(spare)) = timeout_at(attempt.ends_at, open).await {
-                break spare;
+            let is_server_stalled = match timeout_at(attempt.ends_at, open).await {
+                Ok(Ok(spare)) => break spare,
+                Ok(Err(_)) => false,
+                Err(_) => self.replies_of_node() == replies,
+            };
+            drop(attempt);
+            // Renewals that are resent to a stalled server would only add to its backlog.
+            if !is_server_stalled {
+                self.bypass().await;
             }
         };
         self.budget.note_replaced();
@@ -218,6 +228,25 @@ impl Supervisor {
         };
         node.install(self.key, &spare);
         others.iter().for_each(Connection::close);
+    }
+
+    /// Returns a number that changes when any connection to the server receives a reply.
+    fn replies_of_node(&self) -> u64 {
+        let connections = self
+            .node
+            .upgrade()
+            .map_or_default(|node| node.connections());
+        let healths = connections.iter().filter_map(Connection::health);
+        healths.map(|health| health.replies()).sum()
+    }
+
+    /// Sends renewals to another runtime's connection, if there is one to borrow.
+    async fn bypass(&self) {
+        if let Some(node) = self.node.upgrade() {
+            let patience = self.handshake.options.response_timeout() / 3;
+            let other = node.borrow_responsive(self.key, patience).await;
+            self.health.set_bypassed(other.is_some());
+        }
     }
 
     /// Completes when a Cluster has given the node's slots to another node. For Sentinel, the

@@ -146,3 +146,45 @@ async fn lease_is_renewed_in_a_migrating_slot() {
     .await;
     assert_eq!(held.release().await, ReleaseOutcome::Released);
 }
+
+/// Without `EVAL`, a script is uploaded with `SCRIPT LOAD`, which Redis does not redirect
+/// (guarantees 1 and 3).
+#[tokio::test]
+async fn scripts_are_uploaded_to_the_importing_node_if_eval_is_denied() {
+    let cluster = ClusterSet::start_small().await;
+    for node in cluster.nodes() {
+        node.call::<()>(&["ACL", "SETUSER", "default", "-eval"])
+            .await;
+    }
+    let ttl = Duration::from_secs(9);
+    let locks = connect_patient(&cluster).await;
+    let held = locks
+        .lock("{half}:held", ttl)
+        .renew()
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
+    let (slot, from) = (slot_of(held.key()), cluster.owner_of(held.key()).await);
+    let to = cluster
+        .nodes()
+        .iter()
+        .find(|node| node.port() != from.port())
+        .unwrap();
+    cluster.begin_move(slot, from, to).await;
+    cluster.move_keys(slot, from, to).await;
+    let until = Instant::now() + ttl;
+    eventually("the lease is renewed", PATIENCE, async || {
+        assert!(!held.is_lost(), "the lease is lost");
+        Instant::now() + held.remaining() > until
+    })
+    .await;
+
+    let reader = locks.lock("{half}:read", TTL).shared();
+    let reader = reader.acquire(OnDrop::Release).await.unwrap();
+    to.script_flush().await;
+    reader.extend(TTL * 2).await.unwrap();
+    for guard in [held, reader] {
+        assert_eq!(guard.release().await, ReleaseOutcome::Released);
+    }
+    assert_eq!(to.keys("*").await, [""; 0]);
+}
