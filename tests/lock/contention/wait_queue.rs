@@ -3,6 +3,7 @@
 mod cluster;
 mod expiry;
 mod faults;
+mod foreign_data;
 mod free_window;
 mod modes;
 mod overdue;

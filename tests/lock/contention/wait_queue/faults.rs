@@ -365,7 +365,8 @@ async fn entries_of_dead_processes_block_nobody() {
         let entry = format!("queue:0000000{n}:1 99999999999999 dead-{n} reserved exclusive 1");
         let _: i64 = two.server.call(&["RPUSH", QUEUE, &entry]).await;
     }
-    let _: i64 = two.server.call(&["RPUSH", QUEUE, "nonsense"]).await;
+    let format_2 = "queue:00000005:1 900 dead-5";
+    let _: i64 = two.server.call(&["RPUSH", QUEUE, format_2]).await;
     let _: i64 = two.server.call(&["PEXPIRE", QUEUE, "60000"]).await;
     let held = two.held().await;
     let waiter = spawn_waiter(&two.locks[1]);

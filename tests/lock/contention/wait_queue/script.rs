@@ -69,7 +69,8 @@ impl Caller {
     }
 
     fn channel(&self) -> String {
-        format!("queue:{}", self.token.replace(' ', "_"))
+        let digits: Vec<_> = self.token.bytes().map(|byte| byte.to_string()).collect();
+        format!("queue:{}", digits.join(":"))
     }
 
     fn arguments(&self) -> Vec<(&'static str, String)> {

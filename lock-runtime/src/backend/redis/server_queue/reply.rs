@@ -17,6 +17,8 @@ pub(super) enum QueueReply {
     Granted(QueueGrant),
     /// The key at this index is held. There is a position if the caller is queued.
     Held(usize, Watch, Option<QueuePosition>),
+    /// The caller's only key is held, and the application uses the name of its queue.
+    NoQueue(Watch),
 }
 
 #[derive(Clone, Copy)]
@@ -83,6 +85,9 @@ impl<'a> Fields<'a> {
             holders: holders.and_then(Result::ok).unwrap_or_default(),
             ..Watch::default()
         };
+        if self.is_set("no_queue") {
+            return QueueReply::NoQueue(watch);
+        }
         QueueReply::Held(key, watch, position)
     }
 
