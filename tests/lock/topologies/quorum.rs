@@ -3,6 +3,7 @@
 mod connecting;
 mod faults;
 mod split_votes;
+mod stale_key;
 mod tokens;
 
 use std::sync::Arc;

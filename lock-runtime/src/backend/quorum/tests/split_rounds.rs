@@ -105,7 +105,7 @@ async fn split_round_is_retried_only_before_giving_up() {
         (false, false, 1),
     ] {
         let (servers, quorum, target) = scene("aaa");
-        let lead = &servers[quorum.members.lead("k")];
+        let lead = &servers[lead_of(&quorum, "k")];
         if is_split {
             lead.lose_data();
         }
@@ -127,7 +127,7 @@ async fn split_round_is_retried_only_before_giving_up() {
 #[tokio::test(start_paused = true)]
 async fn split_rounds_are_retried_for_at_most_a_response_timeout() {
     let (servers, quorum, target) = scene("aaa");
-    let lead = &servers[quorum.members.lead("k")];
+    let lead = &servers[lead_of(&quorum, "k")];
     lead.lose_data();
     for server in &servers {
         server.set_behaviour(Behaviour::late(80));
@@ -150,7 +150,7 @@ async fn split_rounds_are_retried_for_at_most_a_response_timeout() {
 #[tokio::test(start_paused = true)]
 async fn last_retry_of_a_split_round_queries_all_servers() {
     let (servers, quorum, target) = scene("aaa");
-    let free = &servers[(quorum.members.lead("k") + 1) % 3];
+    let free = &servers[(lead_of(&quorum, "k") + 1) % 3];
     free.lose_data();
     assert!(refusal(&quorum, &target).await.expires_in.unwrap() > TTL / 2);
     assert_eq!(

@@ -114,7 +114,7 @@ async fn release_at_any_server_wakes_a_waiter() {
             .unwrap();
         assert_eq!(
             began.elapsed().is_zero(),
-            server == quorum.members.lead("k"),
+            server == lead_of(&quorum, "k"),
             "{server}"
         );
     }
