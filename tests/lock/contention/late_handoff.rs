@@ -75,6 +75,27 @@ impl Scene {
         (waiter, self.server.get(KEY).await.unwrap())
     }
 
+    fn cart(&self) -> LockRequest {
+        let cart = self.locks.lock_all(["order:1", "stock:1"], TTL);
+        cart.wait(4 * TTL)
+    }
+
+    /// Returns a cart that was granted its keys [`LATE`] ago. A multi-key release carries no request,
+    /// so the cart has sent its own before the release had its reply.
+    async fn late_cart(&self) -> Waiter {
+        let holder = self.cart().acquire(OnDrop::Release).await.unwrap();
+        let mut waiter = self.cart().acquire(OnDrop::Release).boxed();
+        assert!(poll_once(waiter.as_mut()).is_pending());
+        let mut release = pin!(holder.release());
+        assert!(poll_once(release.as_mut()).is_pending());
+        assert!(poll_once(waiter.as_mut()).is_pending());
+        release.await;
+        let is_granted = async || self.server.exists(KEY).await;
+        eventually("Redis grants the next cart", PATIENCE, is_granted).await;
+        self.pass_time().await;
+        waiter
+    }
+
     async fn assert_whole(&self, guard: &LockGuard) {
         assert!(guard.remaining() > NINE_TENTHS, "{:?}", guard.remaining());
         assert_eq!(self.server.get(KEY).await.unwrap(), guard.token());
@@ -106,29 +127,37 @@ async fn body_in_a_stream_with_a_slow_consumer_has_its_lease() {
     }
 }
 
-/// A multi-key release carries no request. The next caller sends its own before the release has its
-/// reply, and reads the grant only after the consumer's pause.
 #[tokio::test]
 async fn cart_in_a_stream_with_a_slow_consumer_has_its_lease() {
     let _frozen = freeze_clock();
     let scene = Scene::start(false).await;
-    let cart = || {
-        scene
-            .locks
-            .lock_all(["order:1", "stock:1"], TTL)
-            .wait(4 * TTL)
-    };
-    let holder = cart().acquire(OnDrop::Release).await.unwrap();
-    let mut waiter = pin!(cart().acquire(OnDrop::Release));
-    assert!(poll_once(waiter.as_mut()).is_pending());
-    let mut release = pin!(holder.release());
-    assert!(poll_once(release.as_mut()).is_pending());
-    assert!(poll_once(waiter.as_mut()).is_pending());
-    release.await;
-    let is_granted = async || scene.server.exists(KEY).await;
-    eventually("Redis grants the next cart", PATIENCE, is_granted).await;
-    scene.pass_time().await;
+    let waiter = scene.late_cart().await;
     scene.assert_whole(&waiter.await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn cart_whose_late_grant_has_vanished_requests_it_again() {
+    let _frozen = freeze_clock();
+    let scene = Scene::start(false).await;
+    let waiter = scene.late_cart().await;
+    scene.server.del(KEY).await;
+    scene.assert_whole(&waiter.await.unwrap()).await;
+}
+
+/// Guarantee 13: a slow server gets no more commands than from a hand-written lock.
+#[tokio::test]
+async fn uncontended_cart_on_a_slow_server_sends_two_commands() {
+    let _frozen = freeze_clock();
+    for wait in [Duration::ZERO, TTL] {
+        let scene = Scene::start(false).await;
+        scene.proxy.replies(Flow::Hold);
+        let call = tokio::spawn(scene.cart().wait(wait).acquire(OnDrop::Release));
+        scene.proxy.wait_for_where(|it| it.is_script_on(KEY)).await;
+        advance(TTL / 5).await;
+        scene.proxy.pass();
+        call.await.unwrap().unwrap().release().await;
+        assert_eq!(scene.requests(), 2, "{wait:?}");
+    }
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! The wait queue in Redis. Each manager stands for one process.
 
+mod carts;
 mod cluster;
 mod expiry;
 mod faults;

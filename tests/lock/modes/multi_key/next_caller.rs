@@ -382,3 +382,32 @@ async fn next_request_follows_the_reply_on_a_quorum() {
     let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
     assert_request_follows_reply(&proxies[0], &locks, holder).await;
 }
+
+/// Guarantee 5: the release of another key cannot free the one that blocks the call.
+#[tokio::test]
+async fn pending_release_of_another_key_does_not_prolong_the_wait() {
+    let server = start_server().await;
+    let (proxy, locks) = connect(&server).await;
+    let blocker = format!("lock:{ORDER}");
+    server.set_px(&blocker, "another process", 300_000).await;
+    // Another runtime has its own connection, so its release does not delay the cart's requests.
+    let holder = next_cart(&locks).acquire(OnDrop::Release);
+    let runtime = || tokio::runtime::Runtime::new().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            runtime().block_on(async {
+                let holder = holder.await.unwrap();
+                proxy.every_where(release_of(&holder), Fault::HoldRequest);
+            });
+        });
+    });
+
+    let call = cart(&locks).wait(Duration::from_millis(50));
+    let result = timeout(PATIENCE, call.acquire(OnDrop::Release)).await;
+    assert!(result.expect("the call ends").unwrap_err().is_busy());
+    assert!(server.exists(&format!("lock:{PRODUCT}")).await);
+    proxy.clear_faults();
+    proxy.pass();
+    server.del(&blocker).await;
+    assert_clean_end(&server, &locks, []).await;
+}
