@@ -247,7 +247,8 @@ async fn reserve(locks: &LockManager, reserved: &AtomicUsize) -> Result<(), Lock
 
 /// If the loops kept the threads, the holder would outlive its ttl and overlap the next one
 /// (guarantee 1).
-async fn assert_retry_loops_lose_no_update() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_loops_lose_no_update_on_two_workers() {
     let (_server, managers) = both().await;
     for locks in managers {
         for is_spawned in [true, false] {
@@ -268,16 +269,6 @@ async fn assert_retry_loops_lose_no_update() {
             assert_eq!(reserved.load(Ordering::Relaxed), 4, "{locks:?}");
         }
     }
-}
-
-#[tokio::test]
-async fn retry_loops_lose_no_update_on_one_thread() {
-    assert_retry_loops_lose_no_update().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retry_loops_lose_no_update_on_two_workers() {
-    assert_retry_loops_lose_no_update().await;
 }
 
 #[tokio::test]

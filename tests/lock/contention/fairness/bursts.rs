@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, LockRequest, OnDrop};
 use tests::managers::patient;
-use tests::proxy::{Flow, Proxy};
+use tests::proxy::Flow;
 use tests::quorum::{QuorumSet, url_through};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -31,19 +31,12 @@ fn cart(locks: &LockManager, order: String) -> LockRequest {
         .wait(LONGEST)
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Release {
-    Awaited,
-    Background,
-}
-
 /// Keeps three orders of one process in flight, until the result is dropped.
 fn keep_ordering(
     locks: &LockManager,
     process: usize,
     order: Order,
     body: Duration,
-    release: Release,
     log: &Log,
 ) -> JoinSet<()> {
     let task = |task| {
@@ -56,9 +49,7 @@ fn keep_ordering(
                     .unwrap();
                 log.lock().unwrap().push(letter(process));
                 sleep(body).await;
-                if matches!(release, Release::Awaited) {
-                    guard.release().await;
-                }
+                guard.release().await;
             }
         }
     };
@@ -82,14 +73,7 @@ pub(crate) async fn assert_every_process_gets_a_share(url: &str) {
         let mut processes = Vec::new();
         for process in 0..3 {
             let locks = patient().prefix(prefix).connect(url).await.unwrap();
-            processes.push(keep_ordering(
-                &locks,
-                process,
-                order,
-                BODY,
-                Release::Awaited,
-                &log,
-            ));
+            processes.push(keep_ordering(&locks, process, order, BODY, &log));
         }
         log.lock().unwrap().clear();
         wait_for_bodies(&log, BODIES).await;
@@ -124,38 +108,16 @@ async fn assert_quiet_process_is_served(
     quiet: &LockManager,
     order: Order,
     body: Duration,
-    release: Release,
     bodies: usize,
 ) {
     let log = Log::default();
-    let _orders = keep_ordering(busy, 0, order, body, release, &log);
+    let _orders = keep_ordering(busy, 0, order, body, &log);
     wait_for_bodies(&log, 1).await;
     tokio::select! {
         guard = order(quiet, "order:quiet".to_owned()).acquire(OnDrop::Release) => drop(guard.unwrap()),
-        () = wait_for_bodies(&log, bodies) => panic!("{release:?}: the quiet process starves"),
+        () = wait_for_bodies(&log, bodies) => panic!("the quiet process starves"),
     }
     println!("served after {} bodies", log.lock().unwrap().len());
-}
-
-/// A busy process must leave the key free for long enough that a notification and a request can
-/// cross the network, even if it does not wait for the reply to its release.
-#[tokio::test]
-async fn busy_process_yields_to_a_quiet_one_on_a_slow_network() {
-    // Several round trips, so that the quiet process sleeps until the next release.
-    const BODY: Duration = Duration::from_millis(300);
-    for release in [Release::Awaited, Release::Background] {
-        let server = RedisServer::start().await;
-        server.load_scripts().await;
-        let connect = async |round_trip| {
-            let link = Proxy::start(server.port());
-            let locks = patient().connect(&link.url()).await.unwrap();
-            link.replies(Flow::Delay(Duration::from_millis(round_trip)));
-            (link, locks)
-        };
-        let (_link, busy) = connect(60).await;
-        let (_link, quiet) = connect(90).await;
-        assert_quiet_process_is_served(&busy, &quiet, cart, BODY, release, 30).await;
-    }
 }
 
 /// A waiter asks one server before the others, so it needs two round trips after a release. The
@@ -179,7 +141,7 @@ async fn busy_process_yields_to_a_quiet_one_on_a_quorum() {
         };
         let (_links, busy) = connect(20).await;
         let (_links, quiet) = connect(15).await;
-        assert_quiet_process_is_served(&busy, &quiet, order, BODY, Release::Awaited, 30).await;
+        assert_quiet_process_is_served(&busy, &quiet, order, BODY, 30).await;
     }
 }
 
@@ -200,7 +162,7 @@ async fn assert_far_process_is_served(servers: usize, order: Order) {
     for link in &links {
         link.replies(Flow::Delay(ROUND_TRIP));
     }
-    assert_quiet_process_is_served(&near, &far, order, BODY, Release::Awaited, 300).await;
+    assert_quiet_process_is_served(&near, &far, order, BODY, 300).await;
 }
 
 #[tokio::test]

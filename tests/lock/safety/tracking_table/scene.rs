@@ -234,8 +234,15 @@ impl Scene<'_> {
     }
 
     pub(super) async fn hold(&self) -> LockGuard {
-        self.stored(self.request().acquire(OnDrop::Release).await.unwrap())
-            .await
+        let guard = self.request().acquire(OnDrop::Release).await.unwrap();
+        let guard = self.stored(guard).await;
+        if self.deployment.is_quorum() {
+            // A release waits for the slowest server's reply, which a blocked runtime cannot read.
+            // Unlike other calls, `list` waits for every server, and its replies follow the grants.
+            self.locks.list("no such key*").await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        guard
     }
 
     /// Acquires the key exclusively in another process.
