@@ -8,7 +8,8 @@
 //! `-- SECTION...` runs only these sections, and `-- --topologies` measures Sentinel, Cluster and
 //! quorums instead. `inventory/PREFIX` selects the cases of that section whose names start with
 //! `PREFIX`. `--seed=N` gives its sales other arrivals, and `--seeds=N` runs each sale with that many
-//! seeds. `--quick` shortens a run to a minute or two.
+//! seeds. They run one at a time, unless `--concurrent-seeds` is given. `--quick` shortens a run to a
+//! minute or two.
 #![allow(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
 
 use std::env;
@@ -64,6 +65,8 @@ pub(crate) struct Bench {
     pub(crate) seed: u64,
     /// The number of seeds of each sale, if it replaces the sale's own.
     pub(crate) seeds: Option<NonZeroUsize>,
+    /// Several seeds of a sale run at the same time, which can saturate the CPUs.
+    pub(crate) concurrent_seeds: bool,
     /// The prefixes of the selected cases. If there are none, all cases run.
     cases: Vec<String>,
     /// A proxy to the same server that adds network delay.
@@ -185,7 +188,7 @@ fn main() -> ExitCode {
                 .join(", ")
         };
         eprintln!(
-            "usage: peers [--quick] [--seed=N] [--seeds=N] [--topologies | SECTION... | inventory/CASE...]\n\
+            "usage: peers [--quick] [--seed=N] [--seeds=N] [--concurrent-seeds] [--topologies | SECTION... | inventory/CASE...]\n\
              sections: {}; with --topologies: {}\ncases, or a prefix: {}",
             names(&SECTIONS),
             names(&TOPOLOGIES),
@@ -214,6 +217,7 @@ struct Options {
     quick: bool,
     seed: u64,
     seeds: Option<NonZeroUsize>,
+    concurrent_seeds: bool,
     sections: Vec<Section>,
     cases: Vec<String>,
 }
@@ -224,12 +228,14 @@ impl Options {
             quick: false,
             seed: 0,
             seeds: None,
+            concurrent_seeds: false,
             sections: Vec::new(),
             cases: Vec::new(),
         };
         for arg in args {
             match arg.as_str() {
                 "--quick" => options.quick = true,
+                "--concurrent-seeds" => options.concurrent_seeds = true,
                 "--topologies" => options
                     .sections
                     .extend(TOPOLOGIES.map(|(_, section)| section)),
@@ -285,6 +291,7 @@ async fn prepare(options: Options) -> Bench {
         quick: options.quick,
         seed: options.seed,
         seeds: options.seeds,
+        concurrent_seeds: options.concurrent_seeds,
         cases: options.cases,
     }
 }

@@ -78,7 +78,7 @@ impl Deployment {
 pub(super) struct Case {
     pub(super) workload: Workload,
     pub(super) deployment: Deployment,
-    /// A case with many requests has fewer, so that its runs do not saturate a small machine.
+    /// The number of runs for each lock, unless `--seeds` replaces it.
     pub(super) seeds: usize,
 }
 
@@ -105,12 +105,14 @@ impl Run {
 impl Case {
     /// Returns the runs of the hand-written lock and of the library.
     ///
-    /// Up to [`seeds`](Self::seeds) runs of each lock run at the same time, each with its own servers
-    /// and runtime. They mostly sleep, and a slow moment of the machine affects both locks.
+    /// Both locks run one seed side by side, each with its own servers and runtime, so that a slow
+    /// moment of the machine affects both. More runs at a time saturate a small machine, which
+    /// `--concurrent-seeds` does on purpose.
     pub(super) fn run_with_both_locks(self, bench: &Bench, window: Duration) -> [Vec<Run>; 2] {
         let window = bench.window(window);
-        let at_a_time = bench.rounds(self.seeds);
-        let count = bench.seeds.map_or(at_a_time, NonZeroUsize::get);
+        let own_count = bench.rounds(self.seeds);
+        let count = bench.seeds.map_or(own_count, NonZeroUsize::get);
+        let at_a_time = if bench.concurrent_seeds { own_count } else { 1 };
         let seeds: Vec<_> = (bench.seed..).take(count).collect();
         let mut results = [Vec::new(), Vec::new()];
         for seeds in seeds.chunks(at_a_time) {

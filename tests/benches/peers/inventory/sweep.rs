@@ -16,7 +16,12 @@ pub(super) static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
     let case = |(orders, body_ms, load): (usize, u64, u32)| {
         let (name, keys) = ORDERS[orders];
         let name = format!("sweep-{name}-{body_ms}ms-{load}");
-        sale::at_load(name, load, body_ms, keys)
+        let mut case = sale::at_load(name, load, body_ms, keys);
+        // The result depends much on the arrivals only near saturation.
+        if load < 90 {
+            case.seeds = 1;
+        }
+        case
     };
     settings().map(case).collect()
 });
