@@ -181,3 +181,19 @@ async fn other_locks_keep_their_queues() {
     monitor.wait_for(|command| command.is("RPUSH")).await;
     assert_eq!(jobs(&server).await, ["job"]);
 }
+
+/// Reading a long list to its end would block the server's other clients.
+#[tokio::test]
+async fn long_list_is_not_read_whole() {
+    let server = RedisServer::start().await;
+    server.load_scripts().await;
+    server.call::<()>(&["RPUSH", JOBS, "job"]).await;
+    let monitor = Monitor::attach(&server);
+    for (blocker, mode) in [(WRITER, WRITER), (READER, SEVERAL)] {
+        wait_in_every_way(&server, blocker, mode).await;
+    }
+    let mut reads = monitor.settled().await;
+    reads.retain(|command| command.is("LRANGE") && command.args[1] == JOBS);
+    assert!(!reads.is_empty());
+    assert!(reads.iter().all(|read| read.args[2..] != ["0", "-1"]));
+}

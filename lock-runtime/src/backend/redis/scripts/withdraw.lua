@@ -6,7 +6,8 @@ local value = ARGV[1]
 if redis.pcall('GET', KEYS[1]) == value then
   redis.call('DEL', KEYS[1])
 end
-for _, text in ipairs(redis.pcall('LRANGE', KEYS[1], 0, -1)) do
+-- The limit is that of find_entries.
+for _, text in ipairs(redis.pcall('LRANGE', KEYS[1], -5000, -1)) do
   if string.sub(text, -#value) == value then
     redis.call('LREM', KEYS[1], 1, text)
   end
