@@ -4,7 +4,8 @@ use std::pin::pin;
 
 use tests::clock::timeout;
 use tests::managers::patient;
-use tests::proxy::Proxy;
+use tests::monitor::Monitor;
+use tests::proxy::{Command, Fault, Proxy};
 use tests::quorum::url_through;
 use tokio::time::advance;
 
@@ -71,4 +72,36 @@ async fn stale_key_does_not_delay_every_waiter() {
         assert!(delayed.count() <= 2, "server {index}: {delays:?}");
         locks.shutdown(PATIENCE).await.unwrap();
     }
+}
+
+/// Guarantee 4. One server names the stale key, and the others the key that this process is releasing.
+#[tokio::test]
+async fn cart_without_wait_outlasts_a_release_of_its_process() {
+    let quorum = QuorumSet::start(3).await;
+    let proxies = quorum.proxies();
+    for server in quorum.servers() {
+        server.load_scripts().await;
+    }
+    quorum.servers()[0].set_px("lock:a", "stale", 60_000).await;
+    let locks = patient().connect(&url_through(&proxies)).await.unwrap();
+    let held = locks.lock("b", TTL).acquire(OnDrop::Release).await.unwrap();
+    let is_stored = async || quorum.count("lock:b").await == 3;
+    eventually("every server has the key", PATIENCE, is_stored).await;
+    // The release uses another connection, so the cart's requests overtake it.
+    for proxy in &proxies {
+        let token = held.token().to_owned();
+        let is_release = move |command: &Command| command.words().contains(&token);
+        proxy.every_where(is_release, Fault::HoldRequest);
+    }
+    let monitors: Vec<_> = quorum.servers().iter().map(Monitor::attach).collect();
+    drop(held);
+    let cart = locks.lock_all(["a", "b"], TTL).acquire(OnDrop::Release);
+    let deliver_release = async {
+        for monitor in &monitors {
+            monitor.wait_for(|it| it.is_script_on("lock:a")).await;
+        }
+        proxies.iter().for_each(Proxy::pass);
+    };
+    let (cart, ()) = tokio::join!(cart, deliver_release);
+    cart.unwrap().release().await;
 }
