@@ -36,15 +36,18 @@ pub(crate) fn bindings_of(sig: &Signature) -> Vec<Binding> {
         let FnArg::Typed(arg) = arg else { continue };
         let first = bindings.len();
         collect(&arg.pat, &mut bindings);
-        let is_conditional =
-            |attr: &&Attribute| attr.path().is_ident("cfg") || attr.path().is_ident("cfg_attr");
         let is_whole = matches!(&*arg.pat, Pat::Ident(_));
         // The `#[expect]` of a pattern is not copied, because only one of the copies might be
         // fulfilled.
         let is_lint =
             |attr: &&Attribute| is_lint_level(attr) && (is_whole || !is_expectation(attr));
         for (at, binding) in bindings[first..].iter_mut().enumerate() {
-            binding.cfgs = arg.attrs.iter().filter(is_conditional).cloned().collect();
+            binding.cfgs = arg
+                .attrs
+                .iter()
+                .filter(|it| is_conditional(it))
+                .cloned()
+                .collect();
             binding.lints = arg.attrs.iter().filter(is_lint).cloned().collect();
             // The variables after an `@` are parts of the pattern.
             binding.is_whole = is_whole && at == 0;
@@ -52,6 +55,11 @@ pub(crate) fn bindings_of(sig: &Signature) -> Vec<Binding> {
         }
     }
     bindings
+}
+
+/// Returns `true` if `attr` may remove its parameter.
+pub(crate) fn is_conditional(attr: &Attribute) -> bool {
+    attr.path().is_ident("cfg") || attr.path().is_ident("cfg_attr")
 }
 
 /// Returns `true` if `attr` is `#[expect]`.

@@ -5,6 +5,7 @@
 
 pub mod advice;
 pub mod attribute_order;
+pub mod borrowed_transactions;
 pub mod conditional_block;
 pub mod diagnostics;
 pub mod drops;

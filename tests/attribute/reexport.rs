@@ -9,7 +9,7 @@ use super::diagnostics::Compiler;
 const PLATFORM: &str = "pub use lock_runtime::{self, LockError, redis_lock};";
 
 const SERVICE: &str = r#"
-#[redis_lock(key = "order:<id>", key = "stock:<sku>", for sku in skus, ttl = "30s", renew, hold_after_ok = "1s", lease = lock)]
+#[redis_lock(key = "order:<id>:<sku>", for sku in skus, ttl = "30s", renew, hold_after_ok = "1s", lease = lock)]
 pub async fn pay(id: u64, skus: &[u64]) -> Result<usize, LockError> {
     Ok(lock.keys().len())
 }

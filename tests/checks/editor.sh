@@ -14,8 +14,8 @@ prefix=$build/tools/rust-analyzer
 if rustup toolchain install "$rust_version" --profile minimal --component rust-analyzer,rust-src --no-self-update; then
     export RUSTUP_TOOLCHAIN=$rust_version
 elif [ -x "$prefix/bin/rust-analyzer" ] || { command -v micromamba >/dev/null &&
-    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge rust rust-src; }; then
-    # conda-forge's compiler can be too old for the crate, so only the server and the source of its library are used.
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge rust=1.95 rust-src=1.95; }; then
+    # conda-forge's Rust 1.96 has no rust-analyzer. 1.95 is too old for the crate, so only the server and the source of its library are used.
     mkdir -p "$prefix/server"
     ln -sf ../bin/rust-analyzer "$prefix/server/"
     export PATH=$prefix/server:$PATH RUST_SRC_PATH=$prefix/lib/rustlib/src/rust/library

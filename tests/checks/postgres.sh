@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the manual's recipe for database transactions against temporary PostgreSQL and Redis servers. The recipe and its
 # dependencies are copied from the manual into a project outside the workspace, so that nothing else builds sqlx.
+# It also checks that the transactions of the latest database drivers are recognized.
 #
 # Usage: tests/checks/postgres.sh [FILTER]
 # Requires redis-server and access to the registry. Uses the PostgreSQL on the PATH or Debian's, and otherwise installs it
@@ -86,7 +87,11 @@ debug = false
 incremental = false
 
 [dependencies]
+deadpool-postgres = { version = "*", default-features = false }
 lock-runtime = { path = "$root/lock-runtime" }
+mysql_async = { version = "*", default-features = false, features = ["minimal-rust"] }
+sea-orm = { version = "*", default-features = false }
+tokio-postgres = { version = "*", default-features = false }
 tokio = { version = "1", features = ["io-util", "macros", "net", "sync", "time"] }
 $(grep -E '^(anyhow|sqlx) = ' lock-runtime/docs/recipes.md)
 TOML

@@ -7,6 +7,7 @@ mod actix_handlers;
 mod async_trait_methods;
 mod axum_handlers;
 mod responses;
+mod server_errors;
 pub(crate) mod tonic_service;
 
 use std::fmt::Debug;

@@ -11,6 +11,7 @@ mod logger;
 mod opposite_orders;
 mod panicking_subscriber;
 mod queued_events;
+mod refused_calls;
 mod repeated_prefix;
 mod spans;
 mod test_output;

@@ -51,6 +51,7 @@ const ITEMS: &[(&str, &str)] = &[
     ("key_part", ""),
     ("set_global_manager", ""),
     ("skip", ""),
+    ("skip_done", ""),
 ];
 
 /// Like [`ITEMS`], for those that need a Cargo feature.

@@ -1,24 +1,32 @@
 //! The runtime support of `#[redis_lock]` and [`LockRequest::run`].
 //!
-//! Except for [`skip`] and [`RunOutput`], these items are public only for the generated code and
+//! Except for [`skip`], [`skip_done`] and [`RunOutput`], these items are public only for the generated code and
 //! are not covered by semantic versioning.
 
 mod call;
 mod finish;
 mod manager;
+mod outcome;
 mod output;
 mod run;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
 use std::time::Duration;
 
 pub use call::Call;
 pub use finish::{Finish, SendArgument, UnlessBodyIsSendUseLayerFinishOnCancel, require_send};
 pub use manager::{AsLockManager, Candidate, KeepManager, RejectManager, UnwrapManager};
+pub use outcome::{
+    IsNoResult, IsResult, LeadingStatus, NoStatus, Outcome, RejectNestedResult, TrailingStatus,
+};
 pub use output::{AllowImmediate, AllowOther, RejectUnfinished, output_of};
 pub use run::{
     Cancellable, Plain, Run, RunBackground, RunOutput, UnlessOutputIsSendWriteReleaseBackground,
+};
+pub use transaction::{
+    infer_type, is_borrowed_transaction, is_borrowed_transaction_type, with_transaction,
 };
 
 use crate::api::request::LockRequest;
@@ -57,6 +65,43 @@ pub use crate::types::options::OnCancel;
 /// ```
 pub fn skip<T: Default, E: From<LockError>>(error: LockError) -> Result<T, E> {
     if error.is_busy() {
+        Ok(T::default())
+    } else {
+        Err(error.into())
+    }
+}
+
+/// Skips work that has already succeeded. Use it as `or_else = lock_runtime::skip_done`, with
+/// [`hold_after_ok`](crate::redis_lock#hold_after_ok).
+///
+/// Returns `Ok(T::default())` if the error [`is_done`](LockError::is_done).
+///
+/// # Errors
+///
+/// Returns every other error. Unlike [`skip`], that includes the `Busy` error of work that is still
+/// running, because it may yet fail.
+///
+/// # Examples
+///
+/// ```
+/// use lock_runtime::{LockError, LockManager, redis_lock, skip_done};
+///
+/// /// Returns `false` for a duplicate.
+/// #[redis_lock(key = "invoice:<id>", ttl = "30s", hold_after_ok = "1h", or_else = skip_done)]
+/// async fn send_once(id: u64) -> Result<bool, LockError> {
+///     Ok(true)
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), LockError> {
+/// # LockManager::in_memory().scope(async {
+/// assert!(send_once(7).await?);
+/// assert!(!send_once(7).await?);
+/// # Ok(()) }).await
+/// # }
+/// ```
+pub fn skip_done<T: Default, E: From<LockError>>(error: LockError) -> Result<T, E> {
+    if error.is_done() {
         Ok(T::default())
     } else {
         Err(error.into())

@@ -38,6 +38,11 @@ pub(crate) trait Command: Sync {
         |_| true
     }
 
+    /// Returns `false` if an attempt whose connection has closed must be the only one.
+    fn may_be_resent(&self) -> bool {
+        true
+    }
+
     /// Returns `true` if only a script can undo the command, so that a server that rejects scripts
     /// must not get it.
     fn needs_script_to_undo(&self) -> bool {

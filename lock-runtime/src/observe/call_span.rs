@@ -13,7 +13,7 @@ use crate::types::request::LockSpec;
 use crate::types::token::Token;
 use crate::util::millis::millis_floor;
 
-/// The span that covers the wait for a lock and the critical section. If the subscriber panics, the
+/// The span of a call, which is entered while the lock is acquired. If the subscriber panics, the
 /// call continues without the span. A thread that is ending does not use the span either.
 #[derive(Default)]
 pub(crate) struct CallSpan(Option<Box<OpenSpan>>);
@@ -90,6 +90,10 @@ impl CallSpan {
         }
     }
 
+    pub(crate) fn until_body_ends(self) -> BodySpan {
+        BodySpan(self)
+    }
+
     /// Runs `work` inside the span. A panic in `work` propagates.
     pub(crate) fn within<T>(&self, work: impl FnOnce() -> T) -> T {
         let _exit = self.usable().map(|OpenSpan { span, .. }| {
@@ -105,6 +109,20 @@ impl CallSpan {
             })
         });
         work()
+    }
+}
+
+/// Keeps a call's span open while its body runs.
+///
+/// The body runs in its caller's span. In this one, it could not record its caller's fields, and all
+/// its events would carry the key.
+pub(crate) struct BodySpan(CallSpan);
+
+impl Drop for BodySpan {
+    #[inline]
+    fn drop(&mut self) {
+        // `tracing-opentelemetry` ends a span at its last exit.
+        self.0.within(|| ());
     }
 }
 

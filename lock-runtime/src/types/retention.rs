@@ -19,6 +19,8 @@ pub(crate) struct Retention {
     until: Option<Moment>,
     /// The outermost call has `hold_after_ok` and has not succeeded yet.
     needs_success: bool,
+    /// A call with `hold_after_ok` has succeeded, and its retention applies.
+    is_done: bool,
     /// What nested calls have requested in the meantime.
     deferred: Option<Moment>,
     /// Work of nested calls with `hold_after_ok`. It stops a body from running the same payment
@@ -79,6 +81,11 @@ impl Retention {
         self.needs_success
     }
 
+    /// Returns `true` if the release retains the keys because work has succeeded.
+    pub(crate) fn is_done(&self) -> bool {
+        self.is_done
+    }
+
     /// Applies the `hold_at_least` of a nested call.
     pub(crate) fn add_nested(&mut self, until: Moment) {
         extend(
@@ -94,6 +101,7 @@ impl Retention {
     /// Applies the `hold_after_ok` of the outermost call, which has succeeded.
     pub(crate) fn on_success(&mut self, until: Moment) {
         self.needs_success = false;
+        self.is_done = true;
         extend(
             &mut self.until,
             self.deferred.map_or(until, |deferred| deferred.max(until)),
@@ -150,6 +158,7 @@ impl Retention {
     pub(super) fn on_release(&mut self) {
         if !self.completed.is_empty() {
             self.until = self.until_after_release();
+            self.is_done |= !self.needs_success && self.valid_work().next().is_some();
         }
     }
 

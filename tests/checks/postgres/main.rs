@@ -3,6 +3,7 @@
 //! `tests/checks/postgres.sh` copies the recipe from the manual, starts the servers and runs these tests.
 
 mod bank;
+mod borrowed;
 mod controls;
 mod relay;
 

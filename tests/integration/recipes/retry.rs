@@ -4,7 +4,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 #[redis_lock(key = "invoice:<id>", ttl = "20s", hold_after_ok = "1h", on_cancel = finish,
-             or_else = |error| if error.is_done() { Ok(()) } else { Err(error.into()) })]
+             or_else = lock_runtime::skip_done)]
 async fn send_once(id: u64) -> anyhow::Result<()> {
     timeout(Duration::from_secs(8), send_invoice(id)).await? // give the provider the id as its idempotency key
 }

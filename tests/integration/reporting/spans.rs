@@ -1,13 +1,18 @@
 //! The span of a locked call: its fields, and the time that it covers.
 
 use std::pin::pin;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::poll::poll_once;
-use tracing::{Instrument as _, Level, field};
+use tokio::time::Instant;
+use tracing::span::Id;
+use tracing::{Instrument as _, Level, Subscriber, field};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::{Layer, registry};
 
 use super::work;
 
@@ -16,7 +21,6 @@ use super::work;
 async fn span_includes_the_time_spent_waiting_for_the_lock() {
     #[redis_lock(key = "order:<id>", ttl = "10s", wait = "5s", manager = locks)]
     async fn waits(locks: &LockManager, id: u64) -> Result<(), LockError> {
-        tracing::info!("in the body");
         Ok(())
     }
     let (events, _installed) = Recorder::install();
@@ -44,11 +48,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
             .name,
         "redis_lock"
     );
-    let span = events
-        .wait_for(|event| event.message == "in the body")
-        .await
-        .spans
-        .remove(0);
+    let span = events.spans().remove(0);
     assert_eq!(span.fields["outcome"], "granted");
     assert!(
         (2_000..2_010).contains(&span.fields["wait_ms"].parse::<u64>().unwrap()),
@@ -84,7 +84,6 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
 async fn span_records_the_token_stored_in_redis() {
     #[redis_lock(key = "order:<id>", ttl = "10s", wait = "60s", manager = locks, lease = lock)]
     async fn waits(locks: &LockManager, id: u64) -> Result<String, LockError> {
-        tracing::info!("in the body");
         Ok(lock.token().to_owned())
     }
     let server = tests::server::RedisServer::start().await;
@@ -106,58 +105,71 @@ async fn span_records_the_token_stored_in_redis() {
         }
         let token = call.await.unwrap();
         assert_eq!(token != waited_with, is_dropped);
-        let inside = events
-            .wait_for(|event| event.message == "in the body")
-            .await;
-        assert_eq!(
-            inside
-                .span()
-                .expect("the event should be inside a span")
-                .fields["token"],
-            token
-        );
+        assert_eq!(events.spans()[0].fields["token"], token);
     }
 }
 
+/// A key can contain personal data, which must not reach every log line of the body.
 #[tokio::test(start_paused = true)]
-async fn span_covers_the_body_but_not_the_release_event() {
+async fn span_describes_the_lock_and_contains_no_event_of_the_body() {
     let (events, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
     work(&locks, 7, 2).await.unwrap();
 
-    let inside = events
-        .wait_for(|event| event.message == "in the body")
-        .await;
-    let span = inside.span().expect("the body is in a span");
+    let span = events.spans().remove(0);
     assert_eq!((&*span.name, span.level), ("redis_lock", Level::INFO));
     assert_eq!(span.fields["key"], "lock:order:7");
     assert_eq!(span.fields["template"], "order:<id>");
     assert_eq!(span.fields["function"], "integration::reporting::work");
     assert!(span.fields["token"].ends_with(":trace-9"));
-    assert!(events.spans().iter().all(|span| span.closed));
-    let outside = events
-        .wait_for(|event| event.message == "lock released")
-        .await;
-    assert!(outside.span().is_none());
+    assert!(span.closed);
+    for message in ["in the body", "lock released"] {
+        let event = events.wait_for(|event| event.message == message).await;
+        assert!(event.span().is_none(), "{event:?}");
+    }
 }
 
-/// Without the lock's span, the current span of a handler is that of its middleware.
 #[tokio::test(start_paused = true)]
-async fn filter_lets_a_locked_handler_record_a_field_on_the_span_of_its_middleware() {
+async fn body_records_a_field_on_the_span_of_its_caller() {
     #[redis_lock(key = "order:<id>", ttl = "10s", manager = locks)]
     async fn handler(locks: &LockManager, id: u64) -> Result<(), LockError> {
-        tracing::Span::current().record("order", id);
+        tracing::Span::current().record("user_id", id);
         tokio::time::sleep(Duration::from_secs(11)).await;
         Ok(())
     }
-    for (filter, recorded) in [("info", None), ("info,lock_runtime=warn", Some("7"))] {
-        let (events, _installed) = Recorder::install_with_filter(filter);
-        let locks = LockManager::in_memory();
-        let span = tracing::info_span!("request", order = field::Empty);
-        handler(&locks, 7).instrument(span).await.unwrap();
-        let fields = events.spans().remove(0).fields;
-        assert_eq!(fields.get("order").map(String::as_str), recorded);
-        // The overrun is still logged.
-        events.wait_for(|event| event.level == Level::WARN).await;
+    let (events, _installed) = Recorder::install();
+    let locks = LockManager::in_memory();
+    let span = tracing::info_span!("request", user_id = field::Empty);
+    handler(&locks, 7).instrument(span).await.unwrap();
+    let fields = events.spans().remove(0).fields;
+    assert_eq!(fields.get("user_id").map(String::as_str), Some("7"));
+    let overrun = events.wait_for(|event| event.level == Level::WARN).await;
+    assert_eq!(overrun.field("key"), "lock:order:7");
+    assert_ne!(overrun.field("token"), "");
+}
+
+/// Records when a span was last exited, which is its end for `tracing-opentelemetry`.
+#[derive(Clone, Default)]
+struct LastExit(Arc<Mutex<Option<Instant>>>);
+
+impl<S: Subscriber> Layer<S> for LastExit {
+    fn on_exit(&self, _: &Id, _: Context<'_, S>) {
+        *self.0.lock().unwrap() = Some(Instant::now());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn span_is_last_exited_when_the_body_ends() {
+    const BODY: Duration = Duration::from_secs(2);
+    tests::events::enable_callsites();
+    let exit = LastExit::default();
+    let _installed = tracing::subscriber::set_default(registry().with(exit.clone()));
+    let locks = LockManager::in_memory();
+    for (key, limit) in [("returns", 2 * BODY), ("dropped", BODY / 2)] {
+        let began = Instant::now();
+        let lock = locks.lock(key, 10 * BODY);
+        let call = lock.run_with_lease(async |_| tokio::time::sleep(BODY).await);
+        tokio::time::timeout(limit, call).await.ok();
+        assert_eq!(*exit.0.lock().unwrap(), Some(began + BODY.min(limit)));
     }
 }

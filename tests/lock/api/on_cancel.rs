@@ -279,7 +279,7 @@ async fn nested_call_with_finish_keeps_the_lease_that_it_reentered() {
 }
 
 #[tokio::test]
-async fn finish_keeps_the_spans_of_the_call_and_its_caller() {
+async fn finish_keeps_the_span_of_its_caller() {
     #[redis_lock(key = "order:1", ttl = TTL, on_cancel = finish)]
     async fn pay(gateway: Gateway) -> Outcome {
         gateway.charge().await?;
@@ -294,7 +294,7 @@ async fn finish_keeps_the_spans_of_the_call_and_its_caller() {
     gateway.accept();
     let event = recorder.wait_for(|event| event.fields.contains_key("step"));
     let spans: Vec<_> = event.await.spans.into_iter().map(|it| it.name).collect();
-    assert_eq!(spans, ["request", "redis_lock"]);
+    assert_eq!(spans, ["request"]);
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ mod overtaken_release;
 mod program_end;
 mod release;
 mod renewal;
+mod shutdown_in_body;
 mod thread_end;
 
 fn short_program() -> std::process::Command {

@@ -5,6 +5,7 @@ mod causes;
 mod concurrent_nested_calls;
 mod executors;
 mod nesting;
+mod outage;
 mod release;
 mod renewal;
 mod retention;

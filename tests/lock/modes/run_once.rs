@@ -1,5 +1,6 @@
 //! Running once: `hold_at_least` and `hold_after_ok` retain the key after the body (guarantee 2).
 
+mod expired_key;
 mod release_paths;
 mod shared_locks;
 mod waiting_duplicates;
@@ -113,7 +114,7 @@ async fn hold_after_ok_retains_the_key_only_if_the_body_returns_ok() {
         let again = request_in_background(&backend.other_process, 1, true)
             .await
             .unwrap_err();
-        assert!(again.contains("already held"), "{again}");
+        assert!(again.contains("already done"), "{again}");
         let next = backend
             .other_process
             .lock("req:1", TTL)
@@ -516,5 +517,27 @@ mod late_requests {
             Duration::from_secs(6),
             async || !server.exists("lock:order:1").await,
         ));
+    }
+}
+
+/// This is the form that the compile error for two keys shows.
+#[tokio::test]
+async fn nested_form_skips_a_duplicate_and_leaves_the_inner_key_free() {
+    #[redis_lock(key = "hook:<id>", ttl = "30s", hold_after_ok = "10m", or_else = lock_runtime::skip_done, manager = locks)]
+    async fn on_hook(locks: &LockManager, id: u64, w: u64) -> Result<bool, LockError> {
+        credit(locks, w).await
+    }
+    #[redis_lock(key = "wallet:<w>", ttl = "20s", wait = "5s", manager = locks)]
+    async fn credit(locks: &LockManager, w: u64) -> Result<bool, LockError> {
+        Ok(true)
+    }
+    for backend in backends().await {
+        let locks = &backend.locks;
+        for (id, has_run) in [(1, true), (1, false), (2, true)] {
+            assert_eq!(on_hook(locks, id, 7).await.unwrap(), has_run);
+        }
+        // Work that is still running may fail, so it is not skipped.
+        let _running = lock_exclusive(&backend.other_process, "hook:3").await;
+        assert!(on_hook(locks, 3, 7).await.unwrap_err().is_busy());
     }
 }

@@ -154,6 +154,7 @@ fn waiting() -> Caller {
         mode: Mode::Exclusive,
         is_returning: false,
         has_several_keys: false,
+        runs_once: false,
         wait,
         span: WaitSpan {
             began: Instant::now(),

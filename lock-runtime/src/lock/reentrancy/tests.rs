@@ -232,7 +232,7 @@ async fn call_is_inside_a_finishing_body_of_its_manager_at_any_depth() {
             let set = |options: &mut LockOptions| options.on_cancel = on_cancel;
             frames.push(frame_with(locks.lock(key, TTL), set).await);
         }
-        let is_inside = |locks: &LockManager| is_in_finishing_body(locks.inner());
+        let is_inside = |locks: &LockManager| calling_body(locks.inner()) == Caller::Finishing;
         let found = inside(&frames, || [&locks, &unrelated].map(is_inside));
         assert_eq!(found, [true, false], "{finishing}");
     }

@@ -19,7 +19,7 @@ fn shutdown<F: Future<Output = ()>>(idle: fn(Arc<Registry>) -> F) {
         spawn(async move {
             let call = request(["k".into()]);
             in_progress.fetch_add(1, Ordering::AcqRel);
-            let Ok(entry) = registry.admit(&call, || false) else {
+            let Ok(entry) = registry.admit(&call, || Caller::Other) else {
                 in_progress.fetch_sub(1, Ordering::AcqRel);
                 return;
             };
@@ -38,7 +38,10 @@ fn shutdown<F: Future<Output = ()>>(idle: fn(Arc<Registry>) -> F) {
         registry.close();
         idle(Arc::clone(&registry)).await;
         assert!(
-            registry.list().is_empty() && registry.admit(&request(["k".into()]), || false).is_err()
+            registry.list().is_empty()
+                && registry
+                    .admit(&request(["k".into()]), || Caller::Other)
+                    .is_err()
         );
     });
 }
@@ -47,6 +50,30 @@ fn shutdown<F: Future<Output = ()>>(idle: fn(Arc<Registry>) -> F) {
 #[test]
 fn shutdown_ends_with_the_last_activity() {
     play(|| shutdown(|registry| async move { registry.idle().await }));
+}
+
+/// A body's waiting call is woken when the shutdown stops sparing it, and is counted once.
+#[test]
+fn waiting_call_of_a_body_fails_when_it_is_no_longer_spared() {
+    play(|| {
+        let registry = Arc::new(Registry::default());
+        let waiter = spawn({
+            let registry = Arc::clone(&registry);
+            async move {
+                let never = pin!(std::future::pending::<()>());
+                registry.unless_closed(never, || Caller::Body).await
+            }
+        });
+        block_on(async {
+            let spared = registry.spare_bodies();
+            registry.close();
+            yield_now().await;
+            assert_eq!(registry.take_rejected_in_bodies(), 0);
+            drop(spared);
+            waiter.await.unwrap().unwrap_err();
+            assert_eq!(registry.take_rejected_in_bodies(), 1);
+        });
+    });
 }
 
 /// Negative control: checking before subscribing to the notification loses a wake-up.

@@ -245,7 +245,7 @@ async fn hold_at_least(locks: &LockManager, body: impl Future) -> Result<(), Loc
     Ok(())
 }
 
-#[redis_lock(key = "{shop}a", key = "{shop}b", ttl = "30s", wait = "1m", hold_after_ok = "5m", manager = locks)]
+#[redis_lock(key = "{shop}<name>", for name in ["a", "b"], ttl = "30s", wait = "1m", hold_after_ok = "5m", manager = locks)]
 async fn hold_after_ok(locks: &LockManager, body: impl Future) -> Result<(), LockError> {
     body.await;
     Ok(())

@@ -128,5 +128,5 @@ async fn multi_key_lock_has_no_turn_if_the_queue_is_unusable() {
     let (began, wait) = (Instant::now(), TIMEOUT);
     let granted = began + wait / 2;
     let next = Follower::new(WaitSpan { began, wait }, Urgency::NoSlack, granted);
-    assert!(backend.continue_turn(&held, granted, next).is_none());
+    assert!(backend.offer_turn(&held, granted, next).is_none());
 }

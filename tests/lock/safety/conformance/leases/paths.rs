@@ -222,13 +222,17 @@ pub(super) async fn extension_resent(scene: &Scene<'_>) {
     assert_resent(&scene.requests()[1..]);
 }
 
-/// A nested call extends its caller's lease if less than its own ttl remains.
+/// A nested call extends its caller's lease if too little of its own ttl remains. With `renew`, it fails
+/// if that extension does.
 pub(super) async fn reentered(scene: &Scene<'_>) {
     let acquired = Instant::now();
     let outer = scene.caller(PREVIOUS_TTL).run_with_lease(async |lease| {
-        let nested = scene.caller(scene.ttl()).run_with_lease(async |nested| {
-            assert_eq!(nested.token(), lease.token());
-        });
+        let nested = scene
+            .caller(scene.ttl())
+            .renew()
+            .run_with_lease(async |nested| {
+                assert_eq!(nested.token(), lease.token());
+            });
         assert_extension(scene, lease, acquired, nested).await;
     });
     outer.await.unwrap();

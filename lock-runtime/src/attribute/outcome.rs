@@ -1,0 +1,179 @@
+//! Examines the output of a body, for the failures that [`Succeeded`](crate::Succeeded) cannot see.
+//!
+//! Like [`output`](super::output), this uses autoref specialization, so it works only where the
+//! generated code knows the type. For `hold_after_ok`, that code calls `redis_lock_is_server_error`
+//! on four references to an [`Outcome`], and the first of these that applies is chosen:
+//!
+//! 1. [`RejectNestedResult`] does not compile, because `Ok(Err(_))` would count as done.
+//! 2. [`LeadingStatus`]: a tuple that begins with a status, which overrides that of its last element.
+//! 3. [`TrailingStatus`]: a status or a response, alone or at the end of a tuple.
+//! 4. [`NoStatus`]: everything else.
+//!
+//! For `on_cancel = finish`, it calls `redis_lock_is_err` on two references.
+
+/// The output of a body.
+#[derive(Debug)]
+pub struct Outcome<'a, T>(pub &'a T);
+
+/// Has no implementations. It is required of a marker, so that the compiler suggests no bound.
+#[diagnostic::on_unimplemented(
+    message = "`hold_after_ok` would count `Ok(Err(_))` as done, so the failed work could not be retried",
+    label = "a `Result` inside a `Result`",
+    note = "flatten the result: return a single `Result`, and apply `?` to the inner one",
+    note = "if the inner `Err` is a final outcome that must not be retried, such as a declined card, return an enum of such \
+            outcomes instead, as in `Result<Payment, E>` with `Payment::Declined`"
+)]
+pub trait SingleResult {}
+
+/// Case 1 of the module documentation.
+pub trait RejectNestedResult<W> {
+    /// Fails to compile.
+    fn redis_lock_is_server_error(&self) -> bool
+    where
+        W: SingleResult,
+    {
+        false
+    }
+}
+
+impl<T, E, F> RejectNestedResult<()> for &&&Outcome<'_, Result<Result<T, E>, F>> {}
+
+/// Case 2 of the module documentation.
+pub trait LeadingStatus {
+    /// Returns `true` for `Ok` with a 5xx status.
+    fn redis_lock_is_server_error(&self) -> bool;
+}
+
+impl<T: Status<First>, E> LeadingStatus for &&Outcome<'_, Result<T, E>> {
+    fn redis_lock_is_server_error(&self) -> bool {
+        self.0.as_ref().is_ok_and(T::is_server_error)
+    }
+}
+
+/// Case 3 of the module documentation.
+pub trait TrailingStatus {
+    /// Returns `true` for `Ok` with a 5xx status.
+    fn redis_lock_is_server_error(&self) -> bool;
+}
+
+impl<T: Status<Last>, E> TrailingStatus for &Outcome<'_, Result<T, E>> {
+    fn redis_lock_is_server_error(&self) -> bool {
+        self.0.as_ref().is_ok_and(T::is_server_error)
+    }
+}
+
+/// Case 4 of the module documentation.
+pub trait NoStatus {
+    /// Returns `false`.
+    fn redis_lock_is_server_error(&self) -> bool {
+        false
+    }
+}
+
+impl<T> NoStatus for Outcome<'_, T> {}
+
+/// The position of a status that precedes the rest of a response.
+#[derive(Debug)]
+pub struct First;
+
+/// The position of a status that is alone, or ends a tuple.
+#[derive(Debug)]
+pub struct Last;
+
+/// A value that has an HTTP status at the position `P`.
+pub trait Status<P> {
+    /// Returns `true` for a 5xx status.
+    fn is_server_error(&self) -> bool;
+}
+
+/// Implements [`Status`] for the tuples of each length, up to the one that axum supports.
+macro_rules! tuples {
+    () => {};
+    ($middle:ident $($rest:ident)*) => {
+        impl<S: Status<First>, $($rest,)* R> Status<First> for (S, $($rest,)* R) {
+            fn is_server_error(&self) -> bool {
+                self.0.is_server_error()
+            }
+        }
+
+        impl<$middle, $($rest,)* S: Status<Last>> Status<Last> for ($middle, $($rest,)* S) {
+            fn is_server_error(&self) -> bool {
+                let (.., status) = self;
+                status.is_server_error()
+            }
+        }
+
+        tuples!($($rest)*);
+    };
+}
+
+tuples!(A B C D E F G H I J K L M N O P Q);
+
+impl<S: Status<P>, P> Status<P> for Option<S> {
+    fn is_server_error(&self) -> bool {
+        self.as_ref().is_some_and(S::is_server_error)
+    }
+}
+
+#[cfg(feature = "axum")]
+mod axum {
+    use super::Status;
+
+    impl<P> Status<P> for http::StatusCode {
+        fn is_server_error(&self) -> bool {
+            Self::is_server_error(self)
+        }
+    }
+
+    impl<P> Status<P> for http::response::Parts {
+        fn is_server_error(&self) -> bool {
+            self.status.is_server_error()
+        }
+    }
+
+    impl<B, P> Status<P> for http::Response<B> {
+        fn is_server_error(&self) -> bool {
+            self.status().is_server_error()
+        }
+    }
+}
+
+#[cfg(feature = "actix")]
+mod actix {
+    use super::{Last, Status};
+
+    impl<P> Status<P> for actix_web::http::StatusCode {
+        fn is_server_error(&self) -> bool {
+            Self::is_server_error(self)
+        }
+    }
+
+    // In `(response, status)`, the status overrides that of the response.
+    impl<B> Status<Last> for actix_web::HttpResponse<B> {
+        fn is_server_error(&self) -> bool {
+            self.status().is_server_error()
+        }
+    }
+}
+
+/// Chosen for the output of a body that returns a `Result`.
+pub trait IsResult {
+    /// Returns `true` for `Err`.
+    fn redis_lock_is_err(&self) -> bool;
+}
+
+impl<T, E> IsResult for &Outcome<'_, Result<T, E>> {
+    fn redis_lock_is_err(&self) -> bool {
+        self.0.is_err()
+    }
+}
+
+/// Chosen for any other output.
+pub trait IsNoResult {
+    /// Returns `false`.
+    fn redis_lock_is_err(&self) -> bool {
+        false
+    }
+}
+
+impl<T> IsNoResult for Outcome<'_, T> {}
