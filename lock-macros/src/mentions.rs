@@ -4,11 +4,14 @@
 
 use std::collections::HashSet;
 
-use proc_macro2::{Spacing, TokenStream, TokenTree};
+use proc_macro2::{Ident, Spacing, TokenStream, TokenTree};
+use syn::LitStr;
 use syn::ext::IdentExt;
 
+use crate::template::{Template, Usage};
+
 /// The names in a token stream, without `r#`. Includes the inline arguments of format strings, such
-/// as `"{name}"`.
+/// as `"{name}"`, and the placeholders of `lock_key!`.
 #[derive(Default)]
 pub(crate) struct Mentions {
     names: HashSet<String>,
@@ -44,6 +47,12 @@ impl Mentions {
         self
     }
 
+    /// Adds the names that the string literals in `tokens` would use as templates.
+    pub(crate) fn also_placeholders(mut self, tokens: TokenStream) -> Self {
+        self.collect_placeholders(tokens);
+        self
+    }
+
     pub(crate) fn extend(&mut self, more: Self) {
         self.names.extend(more.names);
     }
@@ -59,9 +68,32 @@ impl Mentions {
                 TokenTree::Ident(ident) if wanted(&tokens[..at], &tokens[at + 1..]) => {
                     self.names.insert(ident.unraw().to_string());
                 }
+                TokenTree::Group(group)
+                    if macro_name(&tokens[..at]).is_some_and(|name| name == "lock_key") =>
+                {
+                    self.collect_placeholders(group.stream());
+                }
                 TokenTree::Group(group) => self.collect(group.stream(), wanted),
                 TokenTree::Literal(literal) => self.inline_arguments(&literal.to_string()),
                 TokenTree::Ident(_) | TokenTree::Punct(_) => {}
+            }
+        }
+    }
+
+    fn collect_placeholders(&mut self, tokens: TokenStream) {
+        for token in tokens {
+            if let TokenTree::Group(group) = token {
+                self.collect_placeholders(group.stream());
+            } else if let Ok(literal) = syn::parse2::<LitStr>(token.into())
+                && let Ok(template) =
+                    Template::parse(&literal.value(), Usage::Verbatim, literal.span(), &|_| {
+                        literal.span()
+                    })
+            {
+                let roots = template
+                    .placeholders()
+                    .flat_map(|placeholder| &placeholder.roots);
+                self.names.extend(roots.cloned());
             }
         }
     }
@@ -99,6 +131,14 @@ impl Mentions {
             self.names
                 .extend(names.filter(|name| !name.is_empty()).map(ToOwned::to_owned));
         }
+    }
+}
+
+/// Returns the name of the macro whose arguments follow these tokens.
+pub(crate) fn macro_name(before: &[TokenTree]) -> Option<&Ident> {
+    match before {
+        [.., TokenTree::Ident(name), bang] if is(bang, "!") => Some(name),
+        _ => None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use proc_macro2::{Span, TokenStream, TokenTree};
+use proc_macro2::{Group, Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
@@ -11,6 +11,7 @@ use syn::{Block, Expr, ExprLit, Ident, Lit, LitStr, Pat, Path, Stmt, Token};
 
 use crate::duration::{self, DurationValue};
 use crate::errors::Errors;
+use crate::mentions::macro_name;
 use crate::spans::peel;
 
 /// An option that may be absent.
@@ -118,7 +119,7 @@ pub(crate) const SEVERAL_KEYS: &str = "repeat the option `key`, as in `key = \"o
 pub(crate) enum KeySource {
     /// A string literal with placeholders.
     Template(LitStr),
-    /// Any other expression, whose `Display` output is the key.
+    /// Any other expression, which is a `Key` or a `&'static str`.
     Expr(Box<Expr>),
 }
 
@@ -132,16 +133,32 @@ impl KeySource {
     }
 }
 
-/// Returns `true` if a string literal in `tokens` contains something like `<id>`.
+/// Returns `true` if a string literal in `tokens` contains something like `<id>` that nothing fills
+/// in.
 fn has_placeholder(tokens: TokenStream) -> bool {
-    tokens.into_iter().any(|token| match token {
+    let tokens: Vec<TokenTree> = tokens.into_iter().collect();
+    tokens.iter().enumerate().any(|(at, token)| match token {
         TokenTree::Literal(literal) => literal.to_string().split('<').skip(1).any(|rest| {
             let name = rest.split_once('>').map_or_default(|(name, _)| name);
             name.starts_with(|c: char| c.is_alphabetic() || c == '_') && !name.contains(['{', '}'])
         }),
-        TokenTree::Group(group) => has_placeholder(group.stream()),
+        TokenTree::Group(group) => {
+            !accepts_placeholders(&tokens[..at], group) && has_placeholder(group.stream())
+        }
         _ => false,
     })
+}
+
+/// Returns `true` for the `arguments` of a macro that may be `lock_key!` under any name, and for the
+/// literal in `Key::verbatim("..")`, which is meant as text.
+fn accepts_placeholders(before: &[TokenTree], arguments: &Group) -> bool {
+    if let Some(name) = macro_name(before) {
+        return !["concat", "format", "format_args"]
+            .iter()
+            .any(|known| name == known);
+    }
+    matches!(before.last(), Some(TokenTree::Ident(name)) if name == "verbatim")
+        && syn::parse2::<LitStr>(arguments.stream()).is_ok()
 }
 
 /// Returns `true` if `input` starts with text such as `order:<id>`, which is not an expression.
@@ -292,7 +309,7 @@ impl OptionParser<'_, '_> {
     }
 
     pub(crate) fn key(&self) -> syn::Result<KeySource> {
-        const NOT_A_KEY: &str = "expected a template such as `\"order:<order_id>\"`, or an expression that implements `Display`";
+        const NOT_A_KEY: &str = "expected a template such as `\"order:<order_id>\"`, or an expression that gives a `Key`";
         self.value(|input| {
             if is_unquoted_template(input) {
                 return self.error("a key template needs quotes, as in `key = \"order:<order_id>\"`");
@@ -313,7 +330,7 @@ impl OptionParser<'_, '_> {
                 }
                 _ if has_placeholder(value.to_token_stream()) => self.error(
                     "placeholders are not filled in inside an expression: make the whole key one string literal, as in \
-                     `key = \"order:<id>\"`, or write `key = format!(\"order:{}\", lock_runtime::key_part(&id))`",
+                     `key = \"order:<id>\"`, or call a function that returns `lock_key!(\"order:<id>\")`",
                 ),
                 _ => Ok(KeySource::Expr(Box::new(value))),
             }

@@ -185,7 +185,7 @@ fn is_positional(name: &str) -> bool {
 }
 
 /// Returns `true` if `name` is in upper case, like a constant or a static.
-fn is_constant(name: &str) -> bool {
+pub(crate) fn is_constant(name: &str) -> bool {
     name.chars().any(char::is_uppercase) && !name.chars().any(char::is_lowercase)
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, lock_key, redis_lock};
 use tests::calls::{run, run_while_held};
 
 type Outcome<T = ()> = Result<T, LockError>;
@@ -25,12 +25,17 @@ fn key_template_accepts_an_extractor_field_and_a_loop_over_a_vec() {
 
 #[test]
 fn key_expression_accepts_type_arguments() {
-    #[redis_lock(key = format!("user:{}", lock_runtime::key_part(name.chars().collect::<String>())), ttl = "30s", lease = lock)]
+    fn user(name: &str) -> Key {
+        let id = name.chars().collect::<String>();
+        lock_key!("user:<id>")
+    }
+
+    #[redis_lock(key = user(name), ttl = "30s", lease = lock)]
     async fn encoded(name: &str) -> Outcome<String> {
         Ok(lock.key().to_owned())
     }
 
-    #[redis_lock(key = format!("user:{}", name.chars().collect::<String>()), verbatim, ttl = "30s", lease = lock)]
+    #[redis_lock(key = Key::verbatim(format!("user:{}", name.chars().collect::<String>())), verbatim, ttl = "30s", lease = lock)]
     async fn verbatim(name: &str) -> Outcome<String> {
         Ok(lock.key().to_owned())
     }

@@ -31,7 +31,7 @@ locked!(debug(event: &Value): key = r#"event:<event["id"]:?>"#);
 locked!(pretty_debug(event: &Value): key = r#"event:<event["id"]:#?>"#);
 locked!(optional(event: &Value): key = r#"event:<event.get("id"):?>"#);
 locked!(each(events: &[Value]): key = r#"event:<event["id"]>"#, for event in events);
-locked!(expression(event: &Value): key = event["id"]);
+locked!(expression(event: &Value): key = lock_runtime::Key::verbatim(&event["id"]));
 locked!(any(id: impl Display): key = "event:<id>");
 
 fn run(call: impl Future<Output = Key>) -> Key {

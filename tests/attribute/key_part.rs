@@ -3,7 +3,9 @@
 use std::fmt::{self, Display};
 use std::time::Duration;
 
-use lock_runtime::{KeyFault, LockError, LockManager, MAX_KEY_BYTES, OnDrop, key_part, redis_lock};
+use lock_runtime::{
+    Key, KeyFault, LockError, LockManager, MAX_KEY_BYTES, OnDrop, key_part, redis_lock,
+};
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 use tokio::runtime::Builder;
@@ -17,7 +19,7 @@ async fn template(locks: &LockManager, sku: &str) -> Result<String, LockError> {
     Ok(lease.key().to_owned())
 }
 
-#[redis_lock(key = format!("stock:{}", key_part(sku)), ttl = "30s", manager = locks, lease = lease)]
+#[redis_lock(key = Key::verbatim(format!("stock:{}", key_part(sku))), ttl = "30s", manager = locks, lease = lease)]
 async fn expression(locks: &LockManager, sku: &str) -> Result<String, LockError> {
     Ok(lease.key().to_owned())
 }
@@ -28,7 +30,7 @@ async fn guard_excludes_a_template_and_an_expression() {
     for sku in ["TEE-M", "TEE/M", "TEE M", "gid://shop/Variant/7", "10:30"] {
         let key = format!("stock:{}", key_part(sku));
         let _guard = locks
-            .lock(&key, TTL)
+            .lock(Key::verbatim(&key), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -50,7 +52,11 @@ async fn formatted_value_matches_a_placeholder_with_that_format() {
     let (locks, id, sku) = (LockManager::in_memory(), 7, "A/B");
     let parts = [key_part(format!("{id:08}")), key_part(format!("{sku:6}"))];
     let key = format!("order:{}:{}", parts[0], parts[1]);
-    let _guard = locks.lock(key, TTL).acquire(OnDrop::Release).await.unwrap();
+    let _guard = locks
+        .lock(Key::verbatim(key), TTL)
+        .acquire(OnDrop::Release)
+        .await
+        .unwrap();
     assert!(padded(&locks, id, sku).await.unwrap_err().is_busy());
 }
 
@@ -79,7 +85,7 @@ fn any_text_gives_the_key_or_the_fault_of_a_placeholder() {
 
 /// Asserts that the value is rejected even as a whole key, and returns the error message.
 async fn rejection(value: impl Display) -> String {
-    let lock = LockManager::in_memory().lock(key_part(value), TTL);
+    let lock = LockManager::in_memory().lock(Key::verbatim(key_part(value)), TTL);
     let error = lock.acquire(OnDrop::Release).await.unwrap_err();
     assert_eq!(error.key_fault(), Some(KeyFault::TooLong));
     error.to_string()

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::diagnostics::Compiler;
 
-const PLATFORM: &str = "pub use lock_runtime::{self, LockError, redis_lock};";
+const PLATFORM: &str = "pub use lock_runtime::{self, LockError, lock_key, redis_lock};";
 
 const SERVICE: &str = r#"
 #[redis_lock(key = "order:<id>:<sku>", for sku in skus, ttl = "30s", renew, hold_after_ok = "1s", lease = lock)]
@@ -130,6 +130,20 @@ fn runtime_renamed_by_the_workspace_needs_the_crate_option() {
 
     let source = source.replace("renew,", "renew, crate = locks,");
     assert_eq!(compile_member("locks", &source), "");
+}
+
+#[test]
+fn key_macro_works_under_any_name_without_an_option() {
+    const KEY: &str = r#"pub fn key(id: &str) -> impl Clone { key!("order:<id.trim()>:<id:?>") }"#;
+    assert_eq!(
+        compile_member("locks", &format!("use locks::lock_key as key; {KEY}")),
+        ""
+    );
+    // The name `lock_runtime` is not in scope in the module.
+    let imports = format!(
+        "use platform::{{LockError, lock_runtime, redis_lock}}; pub mod keys {{ use platform::lock_key as key; {KEY} }}"
+    );
+    assert_eq!(compile_service(&imports), "");
 }
 
 #[test]

@@ -1,11 +1,12 @@
-//! A value of the `secrecy` crate in a key. Its `Debug` output is the same for every value, which
-//! must not give unrelated calls one lock.
+//! A secret in a key. Its `Debug` output is the same mask for every value, which must not give
+//! unrelated calls one lock. `checks/frameworks/oauth2.rs` has the secrets of `oauth2`.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use lock_runtime::{KeyFault, LockError, LockManager, redis_lock};
 use secrecy::{SecretBox, SecretString};
+use zeroize::Zeroizing;
 
 #[redis_lock(key = "welcome:<email:?>", ttl = "30s", lease = lock, manager = locks)]
 async fn welcome(locks: &LockManager, email: &(dyn Debug + Sync)) -> Result<String, LockError> {
@@ -14,6 +15,11 @@ async fn welcome(locks: &LockManager, email: &(dyn Debug + Sync)) -> Result<Stri
 
 #[redis_lock(key = "welcome:<email:#?>", ttl = "30s", manager = locks)]
 async fn with_format(locks: &LockManager, email: impl Debug) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[redis_lock(key = "welcome:<email:?>", verbatim, ttl = "30s", manager = locks)]
+async fn unencoded(locks: &LockManager, email: impl Debug) -> Result<(), LockError> {
     Ok(())
 }
 
@@ -49,4 +55,67 @@ async fn text_that_looks_like_a_secret_keeps_its_key() {
     let locks = LockManager::in_memory();
     let key = welcome(&locks, &"SecretBox<str>([REDACTED])").await;
     assert_eq!(key.unwrap(), r#"lock:welcome:"SecretBox<str>([REDACTED])""#);
+}
+
+#[tokio::test]
+async fn mask_is_rejected_alone_and_beside_other_values() {
+    #[derive(Debug)]
+    #[expect(dead_code, reason = "only `Debug` reads it")]
+    struct Login<'a> {
+        name: &'a str,
+        password: &'a (dyn Debug + Sync),
+    }
+
+    let locks = LockManager::in_memory();
+    let masked: [&(dyn Debug + Sync); 3] =
+        [&secret(), &redact::Secret::new(7), &Zeroizing::new(7_u64)];
+    for password in masked {
+        // The quotes and backslashes before the mask must not hide it.
+        let logins = ["ann", "\"", "\\", "'"].map(|name| Login { name, password });
+        let others: [&(dyn Debug + Sync); 4] = [
+            password,
+            &(7, password),
+            &('"', password, '"'),
+            &(Inches(5), password),
+        ];
+        for value in logins.iter().map(|login| login as _).chain(others) {
+            assert_rejected(welcome(&locks, value).await);
+            assert_rejected(with_format(&locks, value).await);
+            assert_rejected(unencoded(&locks, value).await);
+        }
+    }
+}
+
+/// Prints a quote that opens no string.
+struct Inches(u8);
+
+impl Debug for Inches {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}\"", self.0)
+    }
+}
+
+#[tokio::test]
+async fn quoted_string_is_never_a_mask() {
+    let locks = LockManager::in_memory();
+    for text in [
+        "[redacted]",
+        "[REDACTED]",
+        "A { .. }",
+        "\"[redacted]",
+        "\\\"{ .. }",
+        "'[redacted]'",
+    ] {
+        let values: [&(dyn Debug + Sync); 4] = [
+            &text,
+            &Some(text),
+            &('"', text, '\'', text),
+            &serde_json::json!({text: text}),
+        ];
+        for value in values {
+            welcome(&locks, value).await.unwrap();
+            with_format(&locks, value).await.unwrap();
+            unencoded(&locks, value).await.unwrap();
+        }
+    }
 }

@@ -10,7 +10,9 @@ use std::time::Duration;
 use std::{env, io, process, thread};
 
 use lock_runtime::redis::{AsyncConnectionConfig, Client};
-use lock_runtime::{LockError, LockGuard, LockManager, LockManagerBuilder, OnDrop, redis_lock};
+use lock_runtime::{
+    Key, LockError, LockGuard, LockManager, LockManagerBuilder, OnDrop, redis_lock,
+};
 use tokio::runtime::{Builder, Runtime};
 #[cfg(unix)]
 use tokio::signal::unix;
@@ -209,7 +211,7 @@ async fn lead(url: String, awaits_release: bool) -> Result {
 
 async fn lock(locks: &LockManager, key: &str) -> std::result::Result<LockGuard, LockError> {
     locks
-        .lock(key, Duration::from_mins(10))
+        .lock(Key::verbatim(key), Duration::from_mins(10))
         .acquire(OnDrop::Release)
         .await
 }

@@ -2,6 +2,7 @@
 # Runs the manual's recipes with frameworks and versions that the workspace lacks. The recipes are copied from the manual
 # into a project outside the workspace, in edition 2021, which services with the older versions usually have.
 # Without its recipe, a locked tonic method must fail to compile with a note that names the supported version.
+# The secrets of oauth2 must be rejected in a key.
 #
 # Usage: tests/checks/frameworks.sh [FRAMEWORK@VERSION...], such as salvo@1.1
 # Requires access to the registry.
@@ -112,7 +113,16 @@ salvo = { version = "$version", default-features = false, features = ["catch-pan
 TOML
 }
 
-[ $# -gt 0 ] || set -- tonic@0.12 tonic@0.13 actix-web@4 axum@0.7 poem@3 salvo@1
+# In the workspace, oauth2 would enable features of `url` and `getrandom` that users do not get.
+check_oauth2() {
+    write_manifest oauth2.rs <<TOML
+lock-runtime = { path = "$root/lock-runtime" }
+oauth2 = { version = "$version", default-features = false }
+TOML
+    cargo test --quiet --lib "${options[@]}"
+}
+
+[ $# -gt 0 ] || set -- tonic@0.12 tonic@0.13 actix-web@4 axum@0.7 poem@3 salvo@1 oauth2@5
 for name in "$@"; do
     framework=${name%@*} version=${name#*@}
     # The folder is kept, so that the next run reuses the build.

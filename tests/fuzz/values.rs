@@ -6,10 +6,9 @@ use std::str;
 
 use proc_macro2::Span;
 
-use crate::call_site::CallSite;
 use crate::limits::MAX_KEY_BYTES;
-use crate::rendering::{Key, KeyFault};
-use crate::template::{Part, Template};
+use crate::rendering::{Fault, KeyBuilder, KeyFault};
+use crate::template::{Part, Template, Usage};
 
 /// The characters that never appear in an encoded value.
 const SEPARATORS: [char; 4] = [':', '/', '{', '}'];
@@ -59,19 +58,17 @@ pub fn key(data: &[u8]) {
         return;
     };
     let (template, values) = text.split_once('\n').unwrap_or(("<a>:<b>", text));
-    for verbatim in [false, true] {
-        if let Ok(template) = Template::parse(template, verbatim, Span::call_site(), &|_| {
-            Span::call_site()
-        }) {
-            render(&template, verbatim, values);
+    for usage in [Usage::Attribute, Usage::Verbatim] {
+        if let Ok(template) =
+            Template::parse(template, usage, Span::call_site(), &|_| Span::call_site())
+        {
+            render(&template, usage == Usage::Verbatim, values);
         }
     }
 }
 
 fn render(template: &Template, verbatim: bool, values: &str) {
-    static SITE: CallSite = CallSite::inside("", || "");
-
-    let mut key = Key::new(&SITE);
+    let mut key = KeyBuilder::for_template("");
     if verbatim {
         key.verbatim();
     }
@@ -102,7 +99,7 @@ fn render(template: &Template, verbatim: bool, values: &str) {
         }
     }
 
-    let (key, fault) = key.finish();
+    let (key, fault) = (key.text().to_owned(), key.fault());
     let size = |text: &String| {
         if verbatim {
             text.len()
@@ -116,8 +113,8 @@ fn render(template: &Template, verbatim: bool, values: &str) {
     is_blank |= rendered.iter().any(|text| text.chars().all(is_invisible));
     match fault {
         None => assert!(!is_too_long && !is_blank, "{key}"),
-        Some(KeyFault::TooLong) => return assert!(is_too_long, "{key}"),
-        Some(KeyFault::EmptyPlaceholder(_)) => return assert!(is_blank, "{key}"),
+        Some(Fault::Key(KeyFault::TooLong)) => return assert!(is_too_long, "{key}"),
+        Some(Fault::Key(KeyFault::EmptyPlaceholder(_))) => return assert!(is_blank, "{key}"),
         Some(other) => panic!("{other}: {key}"),
     }
     if verbatim {

@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop};
+use lock_runtime::{Key, LockManager, OnDrop};
 use tokio::runtime::Builder;
 
 use crate::PATIENCE;
@@ -87,7 +87,7 @@ fn assert_rejected(key: &str, call: Call<'_>) {
     let locks = LockManager::builder().prefix("").build_in_memory();
     block_on(async {
         let other = locks
-            .lock(key, Duration::from_mins(1))
+            .lock(Key::verbatim(key), Duration::from_mins(1))
             .acquire(OnDrop::Release)
             .await
             .expect("the lock is free");

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use lock_runtime::{
-    LockError, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis, redis_lock,
+    Key, LockError, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis, redis_lock,
 };
 use tests::managers::{patient, patient_connection};
 use tests::monitor::{Executed, Monitor};
@@ -153,7 +153,7 @@ async fn exercise_exclusive_locks(
 ) -> Vec<Executed> {
     let monitor = Monitor::attach(server);
     let locks = acl.manager(server, "lock:").await;
-    let take = |key: &str| locks.lock(key, TTL);
+    let take = |key: &str| locks.lock(Key::verbatim(key), TTL);
 
     pay(&locks, 1, Duration::ZERO).await.unwrap();
     assert!(!server.exists("lock:order:1").await);
@@ -263,7 +263,7 @@ async fn exercise_exclusive_locks(
 async fn exercise_extra_locks(acl: &AclUser, server: &RedisServer) -> Vec<Executed> {
     let monitor = Monitor::attach(server);
     let locks = acl.manager(server, "lock:").await;
-    let take = |key: &str| locks.lock(key, TTL);
+    let take = |key: &str| locks.lock(Key::verbatim(key), TTL);
 
     // Acquire a read lock and a permit, check that conflicting calls are rejected, and then
     // exercise `extend`, `lost`, `release` and `hold_at_least`.

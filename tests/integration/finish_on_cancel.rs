@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::{PATIENCE, eventually};
 use tokio::net::TcpListener;
@@ -55,7 +55,7 @@ impl Shop {
 
     async fn checkout(&self, order_id: u64) -> Result<(), LockError> {
         let locks = LockManager::current().unwrap();
-        let lock = locks.lock(format!("order:{order_id}"), TTL);
+        let lock = locks.lock(Key::verbatim(format!("order:{order_id}")), TTL);
         let is_new = match self.api {
             Api::Attribute => self.pay(order_id).await?,
             Api::Guard => {

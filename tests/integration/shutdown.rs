@@ -27,7 +27,7 @@ pub(crate) async fn assert_left_to_expire(server: &RedisServer, name: &str, toke
     let next_process = patient().connect(&server.url()).await.unwrap();
     assert!(
         next_process
-            .lock(name, TTL)
+            .lock(lock_runtime::Key::verbatim(name), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::managers::patient;
 use tests::process::{ONE_TEST_PASSED, Process};
 use tests::proxy::{Fault, Flow, Proxy};
@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(30);
 /// The functions that lose their lock.
 const LOSSES: [&str; 5] = ["overrun", "takeover", "cancelled", "renewed", "background"];
 
-#[redis_lock(key = key, ttl = "1s", manager = locks)]
+#[redis_lock(key = Key::verbatim(key), ttl = "1s", manager = locks)]
 async fn overrun(locks: &LockManager, key: &str) -> Result<(), LockError> {
     eventually("the key expires", PATIENCE, async || {
         locks.inspect(key).await.unwrap().is_none()
@@ -31,28 +31,28 @@ async fn overrun(locks: &LockManager, key: &str) -> Result<(), LockError> {
     Ok(())
 }
 
-#[redis_lock(key = key, ttl = TTL, manager = locks)]
+#[redis_lock(key = Key::verbatim(key), ttl = TTL, manager = locks)]
 async fn takeover(locks: &LockManager, key: &str, server: &RedisServer) -> Result<(), LockError> {
     server.set(&format!("lock:{key}"), "another holder").await;
     Ok(())
 }
 
 /// Stops at its local deadline while its key is intact, so its release reports nothing.
-#[redis_lock(key = key, ttl = "1s", manager = locks, lease = lease, on_lost = cancel)]
+#[redis_lock(key = Key::verbatim(key), ttl = "1s", manager = locks, lease = lease, on_lost = cancel)]
 async fn cancelled(locks: &LockManager, key: &str, server: &RedisServer) -> Result<(), LockError> {
     server.call::<i64>(&["EXPIRE", lease.key(), "60"]).await;
     pending().await
 }
 
 /// The manager's thread finds this loss.
-#[redis_lock(key = key, ttl = "1s", manager = locks, lease = lease, renew)]
+#[redis_lock(key = Key::verbatim(key), ttl = "1s", manager = locks, lease = lease, renew)]
 async fn renewed(locks: &LockManager, key: &str, server: &RedisServer) -> Result<(), LockError> {
     server.call::<i64>(&["DEL", lease.key()]).await;
     eventually("a renewal fails", PATIENCE, async || lease.is_lost()).await;
     Ok(())
 }
 
-#[redis_lock(key = key, ttl = TTL, manager = locks, lease = lease, release = background)]
+#[redis_lock(key = Key::verbatim(key), ttl = TTL, manager = locks, lease = lease, release = background)]
 async fn background(locks: &LockManager, key: &str) -> Result<(), LockError> {
     locks.remove(key, lease.token()).await.map(drop)
 }

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Command, Proxy};
 use tests::server::RedisServer;
@@ -42,18 +42,25 @@ pub(crate) async fn backends() -> [Backend; 2] {
 }
 
 pub(crate) async fn lock_exclusive(locks: &LockManager, key: &str) -> Result<LockGuard, LockError> {
-    locks.lock(key, TTL).acquire(OnDrop::Release).await
+    locks
+        .lock(Key::verbatim(key), TTL)
+        .acquire(OnDrop::Release)
+        .await
 }
 
 pub(crate) async fn lock_all(locks: &LockManager, keys: &[&str]) -> Result<LockGuard, LockError> {
     locks
-        .lock_all(keys.iter().copied(), TTL)
+        .lock_all(keys.iter().map(Key::verbatim), TTL)
         .acquire(OnDrop::Release)
         .await
 }
 
 pub(crate) async fn lock_shared(locks: &LockManager, key: &str) -> Result<LockGuard, LockError> {
-    locks.lock(key, TTL).shared().acquire(OnDrop::Release).await
+    locks
+        .lock(Key::verbatim(key), TTL)
+        .shared()
+        .acquire(OnDrop::Release)
+        .await
 }
 
 pub(crate) async fn lock_permit(
@@ -62,7 +69,7 @@ pub(crate) async fn lock_permit(
     permits: u32,
 ) -> Result<LockGuard, LockError> {
     locks
-        .lock(key, TTL)
+        .lock(Key::verbatim(key), TTL)
         .permits(permits)
         .acquire(OnDrop::Release)
         .await

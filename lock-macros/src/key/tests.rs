@@ -48,7 +48,7 @@ fn a_key_becomes_a_call_for_each_part() {
             "fn f(r#type: u8)",
             "<type>/<r#type.fn()>",
             "key.value::<1usize,_>(\"type\",&r#type);key.literal(\"/\");\
-             letrender=|key:&mutl::Key|*key.value::<2usize,_>(\"r#type.fn()\",&r#type.r#fn())=();\
+             letrender=|key:&mutl::KeyBuilder|*key.value::<2usize,_>(\"r#type.fn()\",&r#type.r#fn())=();\
              key.by_reference::<2usize,_>(render);",
         ),
         (
@@ -86,7 +86,7 @@ fn a_key_becomes_a_call_for_each_part() {
         (
             "fn f(Path((a, b)): Path<(u8, u8)>)",
             "<a>:<b.c(&a, -1, \"x\", 'y', true)>",
-            "key.value::<1usize,_>(\"a\",&a);key.literal(\":\");letrender=|key:&mutl::Key|\
+            "key.value::<1usize,_>(\"a\",&a);key.literal(\":\");letrender=|key:&mutl::KeyBuilder|\
              *key.value::<2usize,_>(\"b.c(&a,-1,\\\"x\\\",'y',true)\",&b.c(&a,-1,\"x\",'y',true))=();\
              key.by_reference::<2usize,_>(render);",
         ),
@@ -147,14 +147,7 @@ fn braces_around_a_parameter_are_rejected() {
             "{key}: {messages:?}"
         );
     }
-    for key in [
-        "{ids}:all",
-        "{id-x}",
-        "{id:v2}",
-        "{<id>}",
-        "{order:<id>}",
-        "{ID}:all",
-    ] {
+    for key in ["{ids}:all", "{id-x}", "{id:v2}", "{<id>}", "{order:<id>}"] {
         assert!(rendered("fn f(id: u64)", key).is_ok(), "{key}");
     }
     let both = rendered("fn f(id: u64)", "{id}/#id")
@@ -260,7 +253,6 @@ fn a_lookalike_with_an_unknown_name_is_rejected_until_it_is_quoted() {
         ("order:{id}:pay", "{id}"),
         ("order:#id", "#id"),
         ("order:$id", "$id"),
-        ("order:${id}", "{id}"),
         ("order:{row.id}", "{row.id}"),
         ("#orderId", "#orderId"),
         // This may be a real hash tag.
@@ -295,6 +287,65 @@ fn hash_tags_and_ordinary_text_are_accepted() {
     ] {
         assert_eq!(missing_placeholder(WITHOUT_ID, key), None, "{key}");
     }
+}
+
+#[test]
+fn constants_in_braces_and_spring_expressions_are_always_rejected() {
+    for (text, advice) in [
+        ("{REGION}", "`<REGION>`"),
+        ("{ REGION_2 }", "`<REGION_2>`"),
+        ("{Self::REGION}", "`<Self::REGION>`"),
+        ("{config::REGION}", "`<config::REGION>`"),
+        ("{CONFIG.region}", "`<CONFIG.region>`"),
+        ("{REGION:?}", "`<REGION:?>`"),
+        ("{SHARD:02}", "`<SHARD:02>`"),
+        ("${app.region}", "`<name>`"),
+        ("${app.region:eu}", "`<name>`"),
+        ("${APP_REGION}", "`<name>`"),
+        ("${id}", "`<name>`"),
+        ("#{@settings.region}", "`<name>`"),
+    ] {
+        for (signature, key) in [
+            ("fn f()", format!("invoices:{text}")),
+            ("fn f()", format!("{text}:invoices")),
+            ("fn f(id: u64)", format!("invoices:{text}")),
+            ("fn f(id: u64)", format!("invoices:{text}:<id>")),
+        ] {
+            let quoted = format!("<'{text}'>");
+            let messages = rendered(signature, &key).err().unwrap_or_default();
+            assert!(
+                matches!(&messages[..], [only] if only.contains(advice) && only.contains(&quoted)),
+                "{key}: {messages:?}"
+            );
+            assert!(
+                rendered(signature, &key.replace(text, &quoted)).is_ok(),
+                "{key}"
+            );
+        }
+    }
+    for key in [
+        "cron:{billing}",
+        "{Jobs}:a",
+        "{EU-1}:a",
+        "{SHOP:7}:a",
+        "#{<N>}",
+        "$<'{id}'>",
+    ] {
+        assert!(rendered("fn f()", key).is_ok(), "{key}");
+    }
+}
+
+/// Quoted text cannot contain a quote.
+#[test]
+fn spring_expression_with_a_quote_is_kept_by_quoting_its_sigil() {
+    let messages = rendered("fn f()", "a:#{env['region']}")
+        .err()
+        .unwrap_or_default();
+    assert!(
+        messages[0].contains("`<'#'>{env['region']}`"),
+        "{messages:?}"
+    );
+    assert!(rendered("fn f()", "a:<'#'>{env['region']}").is_ok());
 }
 
 /// A value formatted as hex may not implement `Display`.

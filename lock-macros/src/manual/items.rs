@@ -14,6 +14,7 @@ const ITEMS: &[(&str, &str)] = &[
     ),
     ("FinishOnCancelLayer", "give_up_after protect"),
     ("FromLockError", ""),
+    ("Key", ""),
     ("Lease", "is_lost lost()"),
     (
         "LockError",
@@ -49,6 +50,7 @@ const ITEMS: &[(&str, &str)] = &[
     ("Succeeded", ""),
     ("Unfinished", ""),
     ("key_part", ""),
+    ("lock_key!", ""),
     ("set_global_manager", ""),
     ("skip", ""),
     ("skip_done", ""),
@@ -125,6 +127,7 @@ mod tests {
         for (code, path) in [
             ("LockManager", "LockManager"),
             ("LockManager::in_memory()", "LockManager::in_memory"),
+            ("lock_key!(\"stock:<sku>\")", "lock_key!"),
             ("Busy", "LockErrorKind::Busy"),
             ("or_else = lock_runtime::axum::refuse", "axum::refuse"),
             (".replicas(n)", "LockManagerBuilder::replicas"),

@@ -2,7 +2,9 @@ use super::*;
 
 /// Parses a template and prints it with its placeholders in guillemets.
 fn read(key: &str) -> String {
-    match Template::parse(key, false, Span::call_site(), &|_| Span::call_site()) {
+    match Template::parse(key, Usage::Attribute, Span::call_site(), &|_| {
+        Span::call_site()
+    }) {
         Ok(template) => template
             .parts
             .iter()
@@ -20,9 +22,11 @@ fn read(key: &str) -> String {
 }
 
 fn errors(key: &str) -> Vec<String> {
-    Template::parse(key, false, Span::call_site(), &|_| Span::call_site())
-        .err()
-        .unwrap_or_default()
+    Template::parse(key, Usage::Attribute, Span::call_site(), &|_| {
+        Span::call_site()
+    })
+    .err()
+    .unwrap_or_default()
 }
 
 #[test]
@@ -68,8 +72,10 @@ fn braces_are_literal_and_remembered() {
     assert_eq!(read("{order:<id>}/x"), "{order:«id»}/x");
     assert_eq!(read("{<a>}:<b>"), "{«a»}:«b»");
     let braced = |key| {
-        Template::parse(key, false, Span::call_site(), &|_| Span::call_site())
-            .map_or_default(|template| template.braced)
+        Template::parse(key, Usage::Attribute, Span::call_site(), &|_| {
+            Span::call_site()
+        })
+        .map_or_default(|template| template.braced)
     };
     assert_eq!(braced("{orders}:<id>/{ x }"), ["orders", " x "]);
     assert_eq!(braced("{order:<id>}"), [""; 0]);
@@ -85,14 +91,15 @@ fn type_arguments_cause_one_error_that_advises_an_expression() {
         "<Shard::<u8>::NAME>",
         "<names.get(id.parse::<u8>())>",
     ] {
-        for verbatim in [false, true] {
-            let found = Template::parse(key, verbatim, span, &|_| span)
-                .err()
-                .unwrap();
+        for (usage, advice) in [
+            (Usage::Attribute, "`lock_key!("),
+            // `lock_key!` would change the key of a `verbatim` template.
+            (Usage::Verbatim, "`key = Key::verbatim("),
+            (Usage::Macro, "variable"),
+        ] {
+            let found = Template::parse(key, usage, span, &|_| span).err().unwrap();
             assert_eq!(found.len(), 1, "{found:?}");
-            assert!(found[0].contains("key = format!("), "{found:?}");
-            // `key_part` would change the key of a `verbatim` template.
-            assert_eq!(found[0].contains("key_part"), !verbatim, "{found:?}");
+            assert!(found[0].contains(advice), "{found:?}");
         }
     }
 }
@@ -148,7 +155,9 @@ fn two_placeholders_need_a_separator_that_no_value_contains() {
             messages[0].contains("`<a>` and `<b>` are not separated"),
             "{key}: {messages:?}"
         );
-        let verbatim = Template::parse(&key, true, Span::call_site(), &|_| Span::call_site());
+        let verbatim = Template::parse(&key, Usage::Verbatim, Span::call_site(), &|_| {
+            Span::call_site()
+        });
         assert!(verbatim.is_ok(), "{key}");
     }
     assert!(errors("<a>-<b>")[0].contains("`-` can occur in a value"));

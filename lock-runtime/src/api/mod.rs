@@ -6,6 +6,7 @@ pub(crate) mod faults;
 #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 pub(crate) mod gauges;
 pub(crate) mod inspect;
+pub(crate) mod key;
 pub(crate) mod manager;
 mod pool;
 pub(crate) mod request;

@@ -29,10 +29,11 @@ pub use transaction::{
     infer_type, is_borrowed_transaction, is_borrowed_transaction_type, with_transaction,
 };
 
+pub use crate::api::key::{borrowed_key, built_key, key_value, owned_key};
 use crate::api::request::LockRequest;
 pub use crate::types::call_site::CallSite as Site;
 use crate::types::error::LockError;
-pub use crate::types::key::{Key, KeySet as Keys};
+pub use crate::types::key::{KeyBuilder, KeySet as Keys};
 pub use crate::types::options::OnCancel;
 
 /// Skips the work when the lock is busy. Use it as `or_else = lock_runtime::skip`.

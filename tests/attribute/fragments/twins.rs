@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, redis_lock};
+use lock_runtime::{Key, LockManager, redis_lock};
 
 use super::Outcome;
 
@@ -158,7 +158,7 @@ macro_rules! in_each_place {
         }
 
         #[redis_lock(
-            key = String::new(),
+            key = Key::verbatim(String::new()),
             ttl = "30s",
             or_else = { $($setup)* report("or_else", $($code)*); Err },
         )]

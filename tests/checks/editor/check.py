@@ -18,7 +18,8 @@ from lsp import Editor
 ATTRIBUTE = re.compile(r"^ *#\[(redis_lock)\(.*", re.MULTILINE)
 # From an attribute to the closing brace with the same indentation.
 FUNCTION = re.compile(r"^(?:( *)#\[redis_lock\(.*\n)+.*\n(?P<body>(?:.*\n)+?)\1}", re.MULTILINE)
-WORD = re.compile(r"\b[A-Za-z]\w*")
+# A word, or a string literal, whose words are skipped.
+WORD = re.compile(r'\b[A-Za-z]\w*|"[^"]*"')
 KEYWORDS = {"async", "await", "else", "if", "let", "loop", "move"}
 TIME_LIMIT_SECONDS = 1800
 
@@ -36,7 +37,7 @@ def name_at(source: str, start: int, end: int) -> Name:
 def names_in(source: str) -> Iterator[Name]:
     for function in FUNCTION.finditer(source):
         for word in WORD.finditer(source, *function.span("body")):
-            if word[0] not in KEYWORDS:
+            if word[0] not in KEYWORDS and not word[0].startswith('"'):
                 yield name_at(source, *word.span())
 
 

@@ -3,8 +3,9 @@
 #![allow(dead_code, clippy::pedantic)]
 
 use std::pin::Pin;
+use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, redis_lock, skip};
+use lock_runtime::{Key, LockError, LockManager, lock_key, redis_lock, skip};
 
 struct Order {
     id: u64,
@@ -54,13 +55,13 @@ async fn several(ids: &[u64], is_locked: bool) -> Result<bool, LockError> {
     Ok(ids.is_empty() && is_locked)
 }
 
-#[redis_lock(key = name, ttl = "30s", or_else = skip)]
+#[redis_lock(key = Key::verbatim(name), ttl = "30s", or_else = skip)]
 async fn skipping(name: &str) -> Result<(), LockError> {
     load(name.parse().unwrap_or(0)).await.map(drop)
 }
 
 #[redis_lock(key = name, ttl = "30s", or_else = drop)]
-async fn without_output(name: &str) {
+async fn without_output(name: &'static str) {
     drop(name.to_owned());
 }
 
@@ -99,6 +100,15 @@ fn boxed_alias(id: u64) -> Pending {
 #[redis_lock(key = "order:<id>", ttl = "30s")]
 async fn stacked(customer: u64, id: u64) -> Result<u64, LockError> {
     Ok(load(id).await?.cents + customer)
+}
+
+#[redis_lock(key = lock_key!("customer:<customer>"), ttl = "30s")]
+async fn with_key_macro(locks: &LockManager, customer: u64, id: u64) -> Result<u64, LockError> {
+    let order = load(id).await?;
+    let key = lock_key!("order:<order.id>:<order.cents.pow(2)>");
+    let text = key.clone().to_string();
+    let request = locks.lock(lock_key!("text:<text>"), Duration::from_secs(1));
+    Ok(request.run(load(order.id)).await?.cents + customer)
 }
 
 struct Shop {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -56,7 +56,7 @@ impl Client {
                 is_granted
             }
             Self::Library(locks) => {
-                let request = locks.lock_all(keys, TTL);
+                let request = locks.lock_all(keys.into_iter().map(Key::verbatim), TTL);
                 let request = if calls == Calls::Reading {
                     request.shared()
                 } else {
@@ -87,7 +87,7 @@ impl Client {
                 })))
             }
             Self::Library(locks) => locks
-                .lock(key, ttl)
+                .lock(Key::verbatim(key), ttl)
                 .renew()
                 .acquire(OnDrop::Release)
                 .await

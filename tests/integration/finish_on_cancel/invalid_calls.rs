@@ -2,7 +2,7 @@
 //! must not invite a retry (guarantee 4).
 
 use axum::extract::Path;
-use lock_runtime::{MAX_KEY_BYTES, MAX_KEYS, OnDrop};
+use lock_runtime::{Key, MAX_KEY_BYTES, MAX_KEYS, OnDrop};
 
 use super::*;
 use crate::frameworks::send;
@@ -35,7 +35,7 @@ async fn invalid_call(name: &str) -> Result<(), LockError> {
         "long_list" => reserve(&(0..=MAX_KEYS).collect::<Vec<_>>()).await,
         "blank_guard" => locks.lock("", TTL).acquire(OnDrop::Release).await.map(drop),
         "long_guard" => locks
-            .lock(long, TTL)
+            .lock(Key::verbatim(long), TTL)
             .acquire(OnDrop::Release)
             .await
             .map(drop),

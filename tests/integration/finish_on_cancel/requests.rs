@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
-use lock_runtime::{OnDrop, StoreErrorKind};
+use lock_runtime::{Key, OnDrop, StoreErrorKind};
 use tests::poll::poll_once;
 use tower::{Layer as _, Service as _, service_fn};
 use tracing::Instrument as _;
@@ -104,7 +104,7 @@ async fn long_poll_with_release_is_dropped_and_frees_its_lock() {
 
 #[tokio::test]
 async fn one_lock_without_release_protects_the_request() {
-    #[redis_lock(key = key, ttl = TTL)]
+    #[redis_lock(key = Key::verbatim(key), ttl = TTL)]
     async fn update(key: &str) -> Outcome {
         Ok(())
     }

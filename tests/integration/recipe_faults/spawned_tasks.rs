@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::{Request, StatusCode};
 use axum::routing::{MethodRouter, post};
 use futures_util::{future::join_all, stream};
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, redis_lock};
 use tokio::{sync::mpsc, time::sleep};
 use tower::ServiceExt as _;
 
@@ -29,7 +29,7 @@ async fn update(order: &AtomicU32) {
 async fn lock_order(id: usize) -> Result<LockGuard, LockError> {
     let lock = LockManager::current()
         .unwrap()
-        .lock(format!("order:{id}"), TTL);
+        .lock(Key::verbatim(format!("order:{id}")), TTL);
     lock.max_hold(HOUR).acquire(OnDrop::Release).await
 }
 

@@ -266,6 +266,10 @@ mod order_service {
 
     include!("../recipes/order_service.rs");
 
+    fn order_key(order_id: u64) -> lock_runtime::Key {
+        lock_runtime::lock_key!("order:<order_id>")
+    }
+
     #[derive(Clone)]
     struct Shop {
         warehouse: &'static str,

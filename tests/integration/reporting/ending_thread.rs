@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{panic, thread};
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
 use tests::managers::both;
 use tests::process::ran_in_separate_process;
@@ -32,12 +32,12 @@ async fn overrun(is_lost: oneshot::Sender<()>) -> Result<(), LockError> {
     pending().await
 }
 
-#[redis_lock(key = key, ttl = TTL, manager = locks)]
+#[redis_lock(key = Key::verbatim(key), ttl = TTL, manager = locks)]
 async fn import(locks: LockManager, key: &str, lost: oneshot::Sender<()>) -> Result<(), LockError> {
     overrun(lost).await
 }
 
-#[redis_lock(key = key, ttl = TTL, manager = locks, on_cancel = release)]
+#[redis_lock(key = Key::verbatim(key), ttl = TTL, manager = locks, on_cancel = release)]
 async fn read(locks: LockManager, key: &str, lost: oneshot::Sender<()>) -> Result<(), LockError> {
     overrun(lost).await
 }

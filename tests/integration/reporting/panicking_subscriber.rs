@@ -182,7 +182,7 @@ call!(counted, "counted:<place>", release = wait);
 
 async fn assert_free(locks: &LockManager, key: &str) {
     let guard = locks
-        .lock(key, TTL)
+        .lock(lock_runtime::Key::verbatim(key), TTL)
         .wait(PATIENCE)
         .acquire(OnDrop::Release)
         .await;
@@ -327,7 +327,7 @@ async fn release_of_a_lost_lock_leaves_the_key_unchanged_despite_subscriber_pani
         for unawaited in [false, true] {
             let locks = connect(&proxy).await;
             let guard = locks
-                .lock(format!("boom:{place}"), TTL)
+                .lock(lock_runtime::Key::verbatim(format!("boom:{place}")), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap();
@@ -369,7 +369,12 @@ async fn panic_while_reporting_one_lease_does_not_stop_other_renewals() {
     }
     let (server, _proxy, [locks, _]) = setup().await;
     let ttl = Duration::from_secs(3);
-    let renewed = |key: String| locks.lock(key, ttl).renew().acquire(OnDrop::Release);
+    let renewed = |key: String| {
+        locks
+            .lock(lock_runtime::Key::verbatim(key), ttl)
+            .renew()
+            .acquire(OnDrop::Release)
+    };
     let mut guards = Vec::new();
     for n in 0..20 {
         guards.push(renewed(format!("n:{n}")).await.unwrap());

@@ -6,7 +6,7 @@ use std::{env, process, thread};
 
 use fork::{Fork, fork, waitpid};
 use futures_util::future::{join_all, try_join_all};
-use lock_runtime::{LockGuard, LockManager, OnDrop};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tests::managers::patient;
 use tests::process::{Process, ran_in_separate_process};
@@ -46,7 +46,7 @@ async fn delete(url: &str, guard: &LockGuard) {
 
 /// Returns a lock whose loss the manager's thread has found, but may not have queued yet.
 async fn lost(locks: &LockManager, url: &str, key: &str) -> LockGuard {
-    let lock = locks.lock(key, Duration::from_secs(3));
+    let lock = locks.lock(Key::verbatim(key), Duration::from_secs(3));
     let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
     delete(url, &guard).await;
     // The harness's timer does not exist in a forked child.
@@ -107,7 +107,7 @@ async fn shutdown_waits_for_every_event_of_a_slow_logger() {
     let locks = patient().connect(&server.url()).await.unwrap();
     let hold = |key: usize| {
         locks
-            .lock(key.to_string(), PATIENCE)
+            .lock(Key::verbatim(key.to_string()), PATIENCE)
             .renew()
             .acquire(OnDrop::Release)
     };
@@ -250,7 +250,7 @@ async fn events_beyond_the_limit_are_counted_and_dropped() {
     for batch in 0..RELEASES / 500 {
         let lock = |n| {
             locks
-                .lock(format!("{batch}:{n}"), TTL)
+                .lock(Key::verbatim(format!("{batch}:{n}")), TTL)
                 .acquire(OnDrop::Release)
         };
         let guards = futures_util::future::try_join_all((0..500).map(lock)).await;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, LockRequest, OnDrop, Problem, redis_lock,
+    Key, LockError, LockErrorKind, LockManager, LockRequest, OnDrop, Problem, redis_lock,
 };
 use tests::events::{Event, Recorder};
 use tests::managers::{patient, patient_behind_a_proxy};
@@ -39,10 +39,10 @@ locked!(whole(name): key = "<name>", verbatim);
 locked!(completed(end): key = "lock<end>", verbatim);
 locked!(started(kind): key = "<kind>:order:7");
 
-locked!(expression(lock_name): key = lock_name);
-locked!(formatted(id): key = format!("lock:order:{id}"));
-locked!(beside_a_template(name): key = "a", key = name);
-locked!(each_expression(names): key = name, for name in names.split(','));
+locked!(expression(lock_name): key = Key::verbatim(lock_name));
+locked!(formatted(id): key = Key::verbatim(format!("lock:order:{id}")));
+locked!(beside_a_template(name): key = "a", key = Key::verbatim(name));
+locked!(each_expression(names): key = Key::verbatim(name), for name in names.split(','));
 
 /// Returns the keys that a request has locked.
 async fn keys_of(request: LockRequest) -> Result<String, LockError> {
@@ -91,7 +91,12 @@ async fn default_prefix_is_rejected_without_a_request() {
 async fn default_prefix_is_rejected_in_a_key_without_a_template() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
     let request = || locks.lock("lock:order:7", TTL);
-    let among = |others: [&str; 2]| locks.lock_all([others[0], "lock:order:7", others[1]], TTL);
+    let among = |others: [&str; 2]| {
+        locks.lock_all(
+            [others[0], "lock:order:7", others[1]].map(Key::verbatim),
+            TTL,
+        )
+    };
     for result in [
         formatted(&locks, "7").await,
         beside_a_template(&locks, "lock:order:7").await,

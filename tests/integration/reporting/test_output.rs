@@ -4,7 +4,7 @@ use std::env;
 use std::process::Command;
 use std::time::Duration;
 
-use lock_runtime::OnDrop;
+use lock_runtime::{Key, OnDrop};
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -18,7 +18,7 @@ async fn lose_a_renewed_lock(key: &str) {
     tracing_subscriber::fmt().with_test_writer().try_init().ok();
     let locks = patient().connect(&url).await.unwrap();
     // The first renewal finds the loss soon after the previous test has ended.
-    let lock = locks.lock(key, Duration::from_secs(2));
+    let lock = locks.lock(Key::verbatim(key), Duration::from_secs(2));
     let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
     let operator = patient().connect(&url).await.unwrap();
     operator.remove(guard.key(), guard.token()).await.unwrap();

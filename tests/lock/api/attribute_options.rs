@@ -136,7 +136,7 @@ mod key_expressions {
         Ok(())
     }
 
-    #[redis_lock(key = key, ttl = "30s", manager = locks, lease = lock)]
+    #[redis_lock(key = lock_runtime::Key::verbatim(&key), ttl = "30s", manager = locks, lease = lock)]
     async fn lock_given_key(
         locks: &LockManager,
         key: String,
@@ -171,8 +171,8 @@ mod key_expressions {
     #[tokio::test]
     async fn key_expressions_combine_with_templates_and_are_evaluated_once() {
         #[redis_lock(
-            key = lock_key(&tenant, id), for id in ids,
-            key = calls.replace(calls.get() + 1),
+            key = lock_runtime::Key::verbatim(lock_key(&tenant, id)), for id in ids,
+            key = lock_runtime::Key::verbatim(calls.replace(calls.get() + 1)),
             key = "tenant:<tenant>",
             ttl = "30s", manager = locks, lease = lock,
         )]

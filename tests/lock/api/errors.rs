@@ -55,12 +55,12 @@ mod oversized_key {
         let locks = LockManager::in_memory();
         let long = "长".repeat(1_000_000);
         let guard_api = locks
-            .lock(long.as_str(), TTL)
+            .lock(lock_runtime::Key::verbatim(&long), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         let multi_key = locks
-            .lock_all(["short", &long], TTL)
+            .lock_all(["short", &long].map(lock_runtime::Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();

@@ -62,10 +62,14 @@ mod lock_order {
 
     async fn nest(locks: &LockManager, outer: &str, inner: &str) {
         let inner = locks
-            .lock(inner, TTL)
+            .lock(lock_runtime::Key::verbatim(inner), TTL)
             .wait(PATIENCE)
             .run(async { Ok::<_, LockError>(()) });
-        locks.lock(outer, TTL).run(inner).await.unwrap();
+        locks
+            .lock(lock_runtime::Key::verbatim(outer), TTL)
+            .run(inner)
+            .await
+            .unwrap();
     }
 
     #[redis_lock(key = "audit", ttl = "60s", wait = PATIENCE, manager = locks)]
@@ -73,7 +77,7 @@ mod lock_order {
         match inner_key {
             Some(key) => {
                 locks
-                    .lock(key, TTL)
+                    .lock(lock_runtime::Key::verbatim(key), TTL)
                     .wait(PATIENCE)
                     .run(async { Ok(()) })
                     .await

@@ -67,7 +67,7 @@ mod huge_durations {
         for (n, limit) in HUGE.into_iter().enumerate() {
             held.push(
                 locks
-                    .lock(format!("bounded:{n}"), ttl)
+                    .lock(lock_runtime::Key::verbatim(format!("bounded:{n}")), ttl)
                     .max_hold(limit)
                     .acquire(OnDrop::Release)
                     .await
@@ -202,7 +202,7 @@ mod endless_input {
         );
         let guard_api = (
             locks
-                .lock_all(skus(), TTL)
+                .lock_all(skus().into_iter().map(lock_runtime::Key::verbatim), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap_err()

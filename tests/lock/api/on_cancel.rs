@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, StoreErrorKind, redis_lock};
+use lock_runtime::{
+    Key, LockError, LockErrorKind, LockManager, OnDrop, StoreErrorKind, redis_lock,
+};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -199,7 +201,7 @@ async fn finish_keeps_renewing_the_lease() {
     assert!(!server.exists("lock:order:1").await);
 }
 
-#[redis_lock(key = key, ttl = "1s")]
+#[redis_lock(key = Key::verbatim(key), ttl = "1s")]
 async fn update(key: &str, gateway: &Gateway) -> Outcome {
     gateway.completed.fetch_add(1, Ordering::SeqCst);
     Ok(())

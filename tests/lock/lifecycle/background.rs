@@ -52,8 +52,11 @@ mod release_delivery {
             }));
             stalled.block_on(job(&locks, n)).unwrap();
             // Another runtime in this process acquires the lock without `wait`.
-            let guard =
-                observer.block_on(locks.lock(format!("job:{n}"), TTL).acquire(OnDrop::Release));
+            let guard = observer.block_on(
+                locks
+                    .lock(lock_runtime::Key::verbatim(format!("job:{n}")), TTL)
+                    .acquire(OnDrop::Release),
+            );
             let outcome = observer.block_on(guard.expect("the lock was released").release());
             assert_eq!(outcome, ReleaseOutcome::Released);
             // The stalled runtime sends its own copy of the release with its next call. The key
@@ -99,7 +102,7 @@ mod release_delivery {
                 .await;
                 for n in 0..u32::try_from(workers).unwrap() {
                     let guard = locks
-                        .lock(format!("job:{n}"), TTL)
+                        .lock(lock_runtime::Key::verbatim(format!("job:{n}")), TTL)
                         .acquire(OnDrop::Release)
                         .await;
                     assert_eq!(guard.unwrap().release().await, ReleaseOutcome::Released);
@@ -321,7 +324,7 @@ mod panicking_connection {
         for n in 0..20 {
             renewed.push(
                 locks
-                    .lock(format!("renewed:{n}"), ttl)
+                    .lock(lock_runtime::Key::verbatim(format!("renewed:{n}")), ttl)
                     .renew()
                     .acquire(OnDrop::Release)
                     .await

@@ -154,14 +154,19 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
     proxy.black_hole_existing();
     for _ in 0..attempts {
         assert!(
-            drop_after(locks.lock_all(all(keys), TTL).acquire(OnDrop::Release), 1)
-                .await
-                .is_pending()
+            drop_after(
+                locks
+                    .lock_all(all(keys).into_iter().map(lock_runtime::Key::verbatim), TTL)
+                    .acquire(OnDrop::Release),
+                1
+            )
+            .await
+            .is_pending()
         );
     }
     drop(proxy.take_commands());
     locks
-        .lock_all(all(keys), TTL)
+        .lock_all(all(keys).into_iter().map(lock_runtime::Key::verbatim), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap()
@@ -400,7 +405,10 @@ mod process_exit {
         for n in 0..1_000 {
             guards.push(
                 locks
-                    .lock(format!("n:{n}"), Duration::from_secs(2))
+                    .lock(
+                        lock_runtime::Key::verbatim(format!("n:{n}")),
+                        Duration::from_secs(2),
+                    )
                     .acquire(OnDrop::Release)
                     .await
                     .unwrap(),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
 use tests::managers::{both, patient, patient_behind_a_proxy};
 use tests::poll::count_polls;
 use tests::quorum::QuorumSet;
@@ -35,12 +35,12 @@ macro_rules! paths {
     };
 }
 
-#[redis_lock(key = key, ttl = "10s", manager = locks)]
+#[redis_lock(key = Key::verbatim(key), ttl = "10s", manager = locks)]
 async fn locked(locks: &LockManager, key: &str) -> Result<(), LockError> {
     Ok(())
 }
 
-#[redis_lock(key = key, ttl = "10s", manager = locks, release = background)]
+#[redis_lock(key = Key::verbatim(key), ttl = "10s", manager = locks, release = background)]
 async fn released_in_background(locks: &LockManager, key: &str) -> Result<(), LockError> {
     Ok(())
 }
@@ -61,7 +61,7 @@ async fn locked_if(locks: &LockManager, is_locked: bool) -> Result<(), LockError
 }
 
 /// Its body makes each kind of call that needs no I/O in memory.
-#[redis_lock(key = key, ttl = "10s", manager = locks, lease = lease)]
+#[redis_lock(key = Key::verbatim(key), ttl = "10s", manager = locks, lease = lease)]
 async fn nesting(locks: &LockManager, key: &str) -> Result<(), LockError> {
     locked(locks, key).await?;
     locked(locks, &format!("{key}:stock")).await?;
@@ -199,10 +199,10 @@ async fn no_call_starves_other_work() {
         "a free function" => locked(&memory, &new_key()).await.is_ok(),
         "a free function with release = background" =>
             released_in_background(&memory, &new_key()).await.is_ok(),
-        "a dropped guard" => memory.lock(new_key(), TTL).acquire(OnDrop::Release).await.is_ok(),
-        "a waiter" => memory.lock(new_key(), TTL).wait(TTL).acquire(OnDrop::Release).await.is_ok(),
+        "a dropped guard" => memory.lock(Key::verbatim(new_key()), TTL).acquire(OnDrop::Release).await.is_ok(),
+        "a waiter" => memory.lock(Key::verbatim(new_key()), TTL).wait(TTL).acquire(OnDrop::Release).await.is_ok(),
         "a waiter for several keys" =>
-            memory.lock_all([new_key(), new_key()], TTL).wait(TTL).acquire(OnDrop::Release).await.is_ok(),
+            memory.lock_all([new_key(), new_key()].map(Key::verbatim), TTL).wait(TTL).acquire(OnDrop::Release).await.is_ok(),
         "a call with a nested one" => nesting(&memory, &new_key()).await.is_ok(),
         "extend" => guard.extend(TTL).await.is_ok(),
         "inspect" => memory.inspect("guard").await.is_ok(),

@@ -4,7 +4,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events;
 use tests::managers::{behind_a_proxy, both, patient};
 use tests::poll::{count_polls, drop_after};
@@ -271,7 +271,7 @@ async fn ten_thousand_dropped_guards_are_all_released() {
     for n in 0..10_000 {
         guards.push(
             locks
-                .lock(format!("order:{n}"), TTL * 10)
+                .lock(Key::verbatim(format!("order:{n}")), TTL * 10)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap(),

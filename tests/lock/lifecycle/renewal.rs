@@ -15,7 +15,10 @@ const TTL: Duration = Duration::from_mins(1);
 
 async fn renewed(locks: &LockManager, key: &str, ttl_ms: u64) -> LockGuard {
     locks
-        .lock(key, Duration::from_millis(ttl_ms))
+        .lock(
+            lock_runtime::Key::verbatim(key),
+            Duration::from_millis(ttl_ms),
+        )
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -462,7 +465,7 @@ mod many_leases {
         let mut retained = Vec::new();
         for n in 0..300 {
             let lock = locks
-                .lock(format!("held:{n}"), ttl)
+                .lock(lock_runtime::Key::verbatim(format!("held:{n}")), ttl)
                 .renew()
                 .hold_at_least(hold);
             retained.push(lock.acquire(OnDrop::Release).await.unwrap());
@@ -502,7 +505,10 @@ mod many_leases {
             short.spawn(async move {
                 for n in 0..u64::MAX {
                     let lock = locks
-                        .lock(format!("short:{task}:{n}"), Duration::from_millis(150))
+                        .lock(
+                            lock_runtime::Key::verbatim(format!("short:{task}:{n}")),
+                            Duration::from_millis(150),
+                        )
                         .renew();
                     if let Ok(guard) = lock.acquire(OnDrop::Release).await {
                         tokio::time::sleep(Duration::from_millis(80)).await;

@@ -7,7 +7,7 @@ use tokio::time::advance;
 use super::*;
 use crate::backend::tests::spec;
 use crate::observe::tests::EventLog;
-use crate::{LockErrorKind, LockManager, LockRequest, OnDrop};
+use crate::{Key, LockErrorKind, LockManager, LockRequest, OnDrop};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const TTL: Duration = Duration::from_mins(1);
@@ -196,7 +196,7 @@ async fn opposite_order_is_reported_for_any_enclosing_lock() {
         let locks = LockManager::in_memory();
         let wanted = format!("inverted:{level}");
         let events = EventLog::start(&format!("lock:{wanted}"));
-        let waiting = || locks.lock(&wanted, TTL).wait(TTL);
+        let waiting = || locks.lock(Key::verbatim(&wanted), TTL).wait(TTL);
         let opposite = async {
             locks
                 .lock(key, TTL)

@@ -10,7 +10,6 @@ use futures_util::future::BoxFuture;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout};
 
-use crate::OnDrop;
 use crate::api::manager::LockManager;
 use crate::attribute::{Call, Cancellable, request};
 use crate::backend::key_state::{InspectResult, Matches};
@@ -24,13 +23,14 @@ use crate::lock::guard::LockGuard;
 use crate::lock::reentrancy::check_join;
 use crate::types::call_site::CallSite;
 use crate::types::error::{LockError, LockErrorKind, StoreErrorKind};
-use crate::types::key::Key;
+use crate::types::key::KeyBuilder;
 use crate::types::options::{LockOptions, RenewPolicy};
 use crate::types::request::Request;
 use crate::types::topology::{Topology, TopologyKind};
 use crate::util::clock::Moment;
 use crate::util::clock::tests::SUSPENDED;
 use crate::util::mutex::lock;
+use crate::{Key, OnDrop};
 
 const TTL: Duration = Duration::from_mins(1);
 /// The timeout for events that must happen.
@@ -253,7 +253,10 @@ async fn a_renewal_that_arrives_after_a_suspension_counts_from_before_it() {
     let fixture = Fixture::new().await;
     // After the shorter suspension, the next renewal is not due yet.
     for seconds in [10, TTL.as_secs()] {
-        let request = fixture.locks.lock(format!("order:{seconds}"), TTL).renew();
+        let request = fixture
+            .locks
+            .lock(Key::verbatim(format!("order:{seconds}")), TTL)
+            .renew();
         let guard = request.acquire(OnDrop::Release).await.unwrap();
         let changed = guard.lease().changed.notified();
         fixture
@@ -323,7 +326,7 @@ async fn a_cancellable_body_is_not_polled_after_its_lease_expired_in_a_suspensio
         cx.waker().wake_by_ref();
         Poll::<Result<(), LockError>>::Pending
     });
-    let mut key = Key::new(&SITE);
+    let mut key = KeyBuilder::new(&SITE);
     key.literal("order:1");
     let mut call = Call::new(
         request(&SITE, key, TTL).on_lost(crate::OnLost::Cancel),

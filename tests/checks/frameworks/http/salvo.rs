@@ -80,7 +80,7 @@ async fn recipe_works_inside_the_timeout_and_panic_middleware() {
 }
 
 mod locked_handler {
-    use lock_runtime::{key_part, redis_lock};
+    use lock_runtime::{Key, lock_key, redis_lock};
 
     use super::*;
 
@@ -93,7 +93,12 @@ mod locked_handler {
         }
     }
 
-    #[redis_lock(key = format!("user:{}", key_part(req.param::<u64>("id").unwrap())), ttl = "30s")]
+    fn user(req: &Request) -> Key {
+        let id = req.param::<u64>("id").unwrap();
+        lock_key!("user:<id>")
+    }
+
+    #[redis_lock(key = user(req), ttl = "30s")]
     #[handler]
     async fn rename(req: &mut Request) -> Result<(), ApiError> {
         shop::record(req.uri().path(), "renamed");

@@ -207,7 +207,7 @@ async fn key_from_a_constant() -> Done {
     Ok(())
 }
 
-#[redis_lock(key = name, key = format!("order:{id}"), key = "stock:<id>", ttl = "30s")]
+#[redis_lock(key = lock_runtime::Key::verbatim(&name), key = lock_runtime::Key::verbatim(format!("order:{id}")), key = "stock:<id>", ttl = "30s")]
 async fn keys_from_expressions(name: impl Display, id: u64) -> Done {
     Ok(())
 }
@@ -217,7 +217,7 @@ async fn conditional(id: u64, dry_run: bool) -> Done {
     Ok(())
 }
 
-#[redis_lock(key = name, ttl = "30s", if = name.len() > 1, fenced, lease = lock, on_lost = cancel, release = background)]
+#[redis_lock(key = lock_runtime::Key::verbatim(name), ttl = "30s", if = name.len() > 1, fenced, lease = lock, on_lost = cancel, release = background)]
 async fn conditional_with_a_lease(name: &str) -> Result<Option<u64>, LockError> {
     let lock: &Lease = lock;
     Ok(lock.fence())

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use lock_runtime::redis::aio::ConnectionLike;
 use lock_runtime::{
-    Credentials, Faults, Listing, LockError, LockManager, LockManagerBuilder, LockRequest,
-    Snapshot, StoredLock, Tls, Topology, Unfinished, redis, set_global_manager,
+    Credentials, Faults, Key, Listing, LockError, LockManager, LockManagerBuilder, LockRequest,
+    Snapshot, StoredLock, Tls, Topology, Unfinished, lock_key, redis, set_global_manager,
 };
 
 use super::{T, sends, spawns};
@@ -17,7 +17,8 @@ fn managers(
     locks: &LockManager,
     text: &str,
     into: impl Into<String> + Copy,
-    keys: impl IntoIterator<Item = impl Into<String>>,
+    display: impl std::fmt::Display,
+    keys: impl IntoIterator<Item = Key>,
 ) {
     sends::<Result<LockManager, LockError>>(LockManager::connect(text));
     spawns::<Result<LockManager, LockError>>(LockManager::from_env());
@@ -26,7 +27,10 @@ fn managers(
     let _: fn() -> LockManagerBuilder = LockManager::builder;
     let _: fn() -> Option<LockManager> = LockManager::current;
     let _: fn(LockManager) -> Result<(), LockError> = set_global_manager;
-    let _: LockRequest = locks.lock(into, T);
+    let key: Key = Key::verbatim(&display);
+    let _: LockRequest = locks.lock("a", T);
+    let _: LockRequest = locks.lock(&key, T);
+    let _: LockRequest = locks.lock(lock_key!("a:<text>"), T);
     let _: LockRequest = locks.lock_all(keys, T);
     sends::<u8>(locks.scope(async { 1u8 }));
     let _ = async {
@@ -38,6 +42,8 @@ fn managers(
     let _: Listing = locks.list(into);
     sends::<Result<Option<StoredLock>, LockError>>(locks.inspect(text));
     sends::<Result<bool, LockError>>(locks.remove(text, text));
+    sends::<Result<Option<StoredLock>, LockError>>(locks.inspect(&key));
+    sends::<Result<bool, LockError>>(locks.remove(key, text));
     sends::<Result<(), Unfinished>>(locks.shutdown(T));
 }
 

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use lock_runtime::{FromLockError, LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{FromLockError, Key, LockError, LockManager, OnDrop, redis_lock};
 
 use super::{TTL, manager_with_held_lock};
 
@@ -26,7 +26,7 @@ macro_rules! returning {
             }
 
             async fn $guard_api(locks: &LockManager, id: u64) -> $ty {
-                let guard = locks.lock(format!("order:{id}"), TTL).acquire(OnDrop::Release).await?;
+                let guard = locks.lock(Key::verbatim(format!("order:{id}")), TTL).acquire(OnDrop::Release).await?;
                 guard.extend(TTL).await?;
                 Ok(id)
             }

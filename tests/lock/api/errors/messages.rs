@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use lock_runtime::{
-    KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
+    Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
     StoreErrorKind, redis_lock,
 };
 use tests::managers::patient;
@@ -428,7 +428,7 @@ async fn guard_api_error_names_the_call_site() {
         ),
     ] {
         let error = locks
-            .lock(key, TTL)
+            .lock(Key::verbatim(key), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();

@@ -3,7 +3,7 @@
 
 use std::future::pending;
 
-use lock_runtime::LockManager;
+use lock_runtime::{Key, LockManager};
 use tests::events::{self, Recorder};
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -13,17 +13,17 @@ use tests::server::RedisServer;
 
 use super::*;
 
-#[redis_lock(key = key, ttl = "1s", manager = locks)]
+#[redis_lock(key = Key::verbatim(key), ttl = "1s", manager = locks)]
 async fn step(locks: &LockManager, key: &str) -> Outcome {
     pending().await
 }
 
-#[redis_lock(key = key, ttl = "1s", manager = locks, on_cancel = hold)]
+#[redis_lock(key = Key::verbatim(key), ttl = "1s", manager = locks, on_cancel = hold)]
 async fn holding_step(locks: &LockManager, key: &str) -> Outcome {
     pending().await
 }
 
-#[redis_lock(key = key, ttl = TTL, manager = locks, release = background)]
+#[redis_lock(key = Key::verbatim(key), ttl = TTL, manager = locks, release = background)]
 async fn in_background(
     locks: &LockManager,
     key: &str,

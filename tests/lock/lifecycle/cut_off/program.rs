@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, redis_lock};
 use tests::managers::patient;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -46,12 +46,15 @@ impl App {
     }
 
     pub(super) async fn guard(&self, key: &str) -> Result<LockGuard, LockError> {
-        self.locks.lock(key, TTL).acquire(OnDrop::Release).await
+        self.locks
+            .lock(Key::verbatim(key), TTL)
+            .acquire(OnDrop::Release)
+            .await
     }
 
     /// Holds a guard of `locks` during a write.
     pub(super) fn write_under(&self, locks: &LockManager, key: &str) -> Work {
-        let (app, lock) = (self.clone(), locks.lock(key, TTL));
+        let (app, lock) = (self.clone(), locks.lock(Key::verbatim(key), TTL));
         Box::pin(async move {
             let _guard = lock.acquire(OnDrop::Release).await?;
             app.write().await
@@ -293,7 +296,7 @@ impl Exited {
                 let left = Duration::from_millis(left.try_into().expect("the key expires"));
                 assert!(left > TTL / 2 && left <= TTL, "{key}: {left:?}");
                 let error = next
-                    .lock(*key, TTL)
+                    .lock(Key::verbatim(*key), TTL)
                     .acquire(OnDrop::Release)
                     .await
                     .unwrap_err();

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use lock_runtime::{
+    Key, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
+};
 use tests::server::RedisServer;
 
 use super::{OverlapCheck, TTL, both, inner, outer};
@@ -68,7 +70,7 @@ async fn spawned_task_does_not_reenter() {
 #[redis_lock(key = "order:<id>", ttl = "60s", manager = locks)]
 async fn acquire_guard_in_body(locks: &LockManager, id: u64) -> Result<bool, LockError> {
     let again = locks
-        .lock(format!("order:{id}"), Duration::from_secs(1))
+        .lock(Key::verbatim(format!("order:{id}")), Duration::from_secs(1))
         .acquire(OnDrop::Release)
         .await;
     Ok(again.unwrap_err().is_busy())

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, LockRequest, redis_lock};
+use lock_runtime::{Key, LockError, LockErrorKind, LockManager, LockRequest, redis_lock};
 
 use crate::support::{TTL, backends};
 
@@ -65,7 +65,9 @@ async fn outer_exclusive_lock_skips_duplicates_but_not_other_work() {
         let runs = AtomicUsize::new(0);
         let reader = async |locks: &LockManager, id: u8| {
             let inner = locks.lock("prices", TTL).shared().wait(TTL / 6);
-            let outer = locks.lock(format!("quote:{id}"), TTL).hold_after_ok(LONG);
+            let outer = locks
+                .lock(Key::verbatim(format!("quote:{id}")), TTL)
+                .hold_after_ok(LONG);
             outer.run(async { inner.run(count(&runs)).await }).await
         };
         for id in 0..3 {

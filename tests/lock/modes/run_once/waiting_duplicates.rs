@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockManager, OnDrop};
+use lock_runtime::{Key, LockError, LockManager, OnDrop};
 use tests::clock::timeout;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
@@ -24,7 +24,9 @@ fn succeed() -> Ready<Result<(), LockError>> {
 async fn duplicate_does_not_wait_for_the_end_of_the_retention() {
     for backend in backends().await {
         let once = |locks: &LockManager, keys: &[&str]| {
-            locks.lock_all(keys.to_vec(), TTL).hold_after_ok(TTL)
+            locks
+                .lock_all(keys.to_vec().iter().map(Key::verbatim), TTL)
+                .hold_after_ok(TTL)
         };
         once(&backend.locks, &["a"]).run(succeed()).await.unwrap();
         for locks in [&backend.locks, &backend.other_process] {

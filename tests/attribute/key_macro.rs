@@ -1,0 +1,350 @@
+//! `lock_key!` and `Key`: the same template names the same lock everywhere (guarantee 1).
+
+#![cfg_attr(snapshot_compiler, deny(warnings))]
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lock_runtime::{
+    Key, KeyFault, LockError, LockErrorKind, LockManager, LockRequest, OnDrop, Problem, lock_key,
+    redis_lock,
+};
+use proptest::prelude::*;
+use proptest::test_runner::{RngSeed, TestRunner};
+use serde_json::{Value, json};
+use tests::calls::{is_send, run_with_keys};
+use tokio::runtime::Builder;
+
+use super::templates::uniqueness::text;
+
+pub(crate) const TTL: Duration = Duration::from_secs(30);
+const REGION: &str = "eu/west";
+
+/// The keys that a call has locked, or the key and the fault in its error.
+pub(crate) type Outcome = Result<Vec<String>, (String, Option<KeyFault>)>;
+
+/// The output of a body that returns its keys.
+pub(crate) type Locked = Result<Vec<String>, LockError>;
+
+pub(crate) fn outcome(result: Locked) -> Outcome {
+    result.map_err(|error| {
+        assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{error}");
+        (error.key().unwrap().to_owned(), error.key_fault())
+    })
+}
+
+pub(crate) async fn keys_of(request: LockRequest) -> Locked {
+    request
+        .run_with_lease(async |lease| lease.keys().map(str::to_owned).collect())
+        .await
+}
+
+/// Runs a seeded property test, each case with the same in-memory manager.
+pub(crate) fn for_all<S: Strategy>(
+    values: &S,
+    test: impl AsyncFn(&LockManager, S::Value) -> Result<(), TestCaseError>,
+) {
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let locks = LockManager::in_memory();
+    let mut runner = TestRunner::new(ProptestConfig {
+        cases: 300,
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    });
+    let outcome = runner.run(values, |value| runtime.block_on(test(&locks, value)));
+    outcome.unwrap();
+}
+
+#[derive(Debug)]
+struct Values {
+    a: String,
+    b: Option<String>,
+    json: Value,
+    set: HashSet<u8>,
+}
+
+#[redis_lock(key = key, ttl = TTL, manager = locks, lease = lease)]
+async fn with_key(locks: &LockManager, key: &Key) -> Locked {
+    Ok(lease.keys().map(str::to_owned).collect())
+}
+
+/// Asserts that the attribute's template and all uses of the macro's key have the same outcome.
+macro_rules! compare {
+    ($locks:ident, $values:ident: $($template:literal)*) => {$({
+        #[redis_lock(key = $template, ttl = TTL, manager = locks, lease = lease)]
+        async fn attribute(locks: &LockManager, $values: &Values) -> Locked {
+            Ok(lease.keys().map(str::to_owned).collect())
+        }
+
+        let expected = outcome(attribute($locks, &$values).await);
+        let key = lock_key!($template);
+        for found in all_uses($locks, &key).await {
+            prop_assert_eq!(&found, &expected, "{}", $template);
+        }
+        if let Ok(keys) = expected {
+            prop_assert_eq!(keys, [format!("lock:{key}")]);
+        }
+    })*};
+}
+
+async fn all_uses(locks: &LockManager, key: &Key) -> [Outcome; 4] {
+    [
+        with_key(locks, key).await,
+        keys_of(locks.lock(key, TTL)).await,
+        keys_of(locks.lock(key.clone(), TTL)).await,
+        keys_of(locks.lock_all([key, key], TTL)).await,
+    ]
+    .map(outcome)
+}
+
+/// The unit tests of the macro show that both generate the same code for random templates.
+#[test]
+fn attribute_and_macro_give_the_same_key_or_the_same_error() {
+    let word = prop_oneof![4 => text(), 1 => Just("lock:a".to_owned())];
+    for_all(&(word, prop::option::of(text())), async |locks, (a, b)| {
+        let (json, set) = (json!({"id": b}), HashSet::new());
+        let v = Values { a, b, json, set };
+        compare! { locks, v:
+            "<v.a>"
+            "stock:<v.a>"
+            "{<v.a>}:<v.b:?>/<REGION>"
+            "<v.a:?>:<v.b:#?>"
+            "<v.a:*^6.3>:<v.a.len():04x>"
+            "coupon:<v.a.trim().to_lowercase()>"
+            r#"event:<v.json["id"]>"#
+            "<<a>>:<'{id}#id'>:<v.a>"
+            "lock:<v.a>"
+            "<'lock:'><v.a>"
+            "<v.a>:<v.set:?>"
+        }
+        Ok(())
+    });
+}
+
+fn stock(sku: &str) -> Key {
+    lock_key!("stock:<sku>")
+}
+
+#[tokio::test]
+async fn block_excludes_a_template_and_an_expression() {
+    #[redis_lock(key = "stock:<sku>", ttl = TTL, manager = locks)]
+    async fn template(locks: &LockManager, sku: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[redis_lock(key = stock(sku), verbatim, ttl = TTL, manager = locks)]
+    async fn function(locks: &LockManager, sku: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[redis_lock(key = lock_key!("stock:<sku>"), for sku in skus, ttl = TTL, manager = locks)]
+    async fn inline(locks: &LockManager, skus: &[&str]) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    let server = tests::server::RedisServer::start().await;
+    let connect = async || {
+        tests::managers::patient()
+            .connect(&server.url())
+            .await
+            .unwrap()
+    };
+    let (locks, other) = (connect().await, connect().await);
+    for sku in ["TEE/M", "Blue Shirt", "2027-01-08T10:30:00Z"] {
+        let guard = other.lock(stock(sku), TTL).acquire(OnDrop::Release);
+        let guard = guard.await.unwrap();
+        assert!(template(&locks, sku).await.unwrap_err().is_busy());
+        assert!(function(&locks, sku).await.unwrap_err().is_busy());
+        assert!(inline(&locks, &["a", sku]).await.unwrap_err().is_busy());
+
+        let found = locks.inspect(stock(sku)).await.unwrap().unwrap();
+        assert_eq!(found.key, guard.key());
+        assert!(locks.remove(stock(sku), &guard.detach()).await.unwrap());
+        template(&locks, sku).await.unwrap();
+    }
+}
+
+#[test]
+fn placeholders_borrow_anything_in_scope() {
+    struct Shop<const N: usize> {
+        name: String,
+    }
+
+    impl<const N: usize> Shop<N> {
+        const KIND: &str = "shop";
+
+        fn key(&self) -> Key {
+            lock_key!("<Self::KIND>:<self.name>:<N>:<self::REGION>")
+        }
+    }
+
+    macro_rules! in_a_macro {
+        ($template:literal) => {{
+            let key = "inner";
+            (lock_key!("<key>"), lock_key!($template))
+        }};
+    }
+
+    let shop = Shop::<3> { name: "a b".into() };
+    assert_eq!(shop.key().to_string(), "shop:a%20b:3:eu%2Fwest");
+
+    let (key, redis_lock_key, r#type) = (String::from("outer"), 1, 2);
+    let found = lock_key!("<key>:<redis_lock_key>:<type>:<key.len()>",);
+    assert_eq!(found.to_string(), "outer:1:2:5");
+    let (inner, outer) = in_a_macro!("<key>");
+    assert_eq!(format!("{inner} {outer}"), "inner outer");
+    drop(key);
+}
+
+#[test]
+fn key_expression_does_not_move_a_stored_key() {
+    struct Job {
+        key: Key,
+    }
+
+    #[redis_lock(key = job.key, key = keys[0], key = *boxed, key = name, for name in names, ttl = TTL)]
+    async fn run(
+        job: &Job,
+        keys: &[Key],
+        boxed: Arc<Key>,
+        names: &[&'static str],
+    ) -> Result<String, LockError> {
+        Ok(format!("{} {} {boxed}", job.key, keys[0]))
+    }
+
+    let [a, b, c] = ["a", "b", "c"].map(Key::verbatim);
+    let (text, _) = run_with_keys(run(&Job { key: a }, &[b], Arc::new(c), &["d"]));
+    assert_eq!(text.unwrap(), "a b c");
+}
+
+#[test]
+fn body_can_name_a_parameter_only_in_the_macro() {
+    #[redis_lock(key = "shop", ttl = TTL, on_cancel = finish)]
+    async fn key_of(id: String, mut n: u8) -> Result<Key, LockError> {
+        n += 1;
+        Ok(lock_key!("<id>:<n>"))
+    }
+
+    let (key, _) = run_with_keys(is_send(key_of("a".into(), 1)));
+    assert_eq!(key.unwrap().to_string(), "a:2");
+}
+
+#[tokio::test]
+async fn constant_with_a_placeholder_is_an_invalid_key() {
+    #[redis_lock(key = name, ttl = TTL, manager = locks, lease = lease)]
+    async fn constant(locks: &LockManager, name: &'static str) -> Locked {
+        Ok(lease.keys().map(str::to_owned).collect())
+    }
+
+    #[redis_lock(key = Key::verbatim("wallet:<id>"), ttl = TTL, manager = locks, lease = lease)]
+    async fn on_purpose(locks: &LockManager) -> Locked {
+        Ok(lease.keys().map(str::to_owned).collect())
+    }
+
+    let locks = LockManager::in_memory();
+    let all_uses = async |name: &'static str| {
+        [
+            constant(&locks, name).await,
+            keys_of(locks.lock(name, TTL)).await,
+            keys_of(locks.lock_all([name, name], TTL)).await,
+        ]
+    };
+    for name in [
+        "wallet:<id>",
+        "<self.id>",
+        "a<7:< _id >",
+        "a:<id:08>",
+        "a:<ids[0]>",
+        "a:<r#type>",
+        "a:<::config::REGION>",
+        "城市:<名字>",
+    ] {
+        for result in all_uses(name).await {
+            let error = result.unwrap_err();
+            assert_eq!(error.kind(), LockErrorKind::InvalidKey, "{name}");
+            assert!(error.to_string().contains("-> Key { lock_key!("), "{error}");
+            assert_eq!(Problem::from(error).status(), 500);
+        }
+    }
+    for name in [
+        "a<b",
+        "a>b",
+        "<>",
+        "<7>",
+        "a -> b",
+        "<ann.lee@example.com>",
+        "{jobs}:a",
+    ] {
+        for result in all_uses(name).await {
+            assert_eq!(result.unwrap(), [format!("lock:{name}")]);
+        }
+    }
+    assert_eq!(on_purpose(&locks).await.unwrap(), ["lock:wallet:<id>"]);
+}
+
+/// The text before the fault, `stock:`, is a valid key that all invalid values would share.
+#[tokio::test]
+async fn invalid_key_never_names_another_lock() {
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("stock:", TTL).acquire(OnDrop::Release);
+    let token = guard.await.unwrap().detach();
+    let invalid = stock("");
+    let fault = Some(KeyFault::EmptyPlaceholder("sku"));
+    assert_eq!(
+        locks.inspect(&invalid).await.unwrap_err().key_fault(),
+        fault
+    );
+    let error = locks.remove(&invalid, &token).await.unwrap_err();
+    assert_eq!(error.key_fault(), fault);
+
+    for derived in [
+        Key::verbatim(&invalid),
+        Key::verbatim(format!("{invalid}:a")),
+        lock_key!("a:<invalid>"),
+    ] {
+        let error = keys_of(locks.lock(derived, TTL)).await.unwrap_err();
+        assert_eq!(error.kind(), LockErrorKind::InvalidKey);
+        assert!(error.to_string().contains("<sku>"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn inspection_accepts_whatever_dereferences_to_text() {
+    struct Name(String);
+
+    impl std::ops::Deref for Name {
+        type Target = String;
+
+        fn deref(&self) -> &String {
+            &self.0
+        }
+    }
+
+    let locks = LockManager::in_memory();
+    let text = String::from("a:<b>");
+    let guard = locks
+        .lock(Key::verbatim(&text), TTL)
+        .acquire(OnDrop::Release);
+    let _guard = guard.await.unwrap();
+    macro_rules! assert_found {
+        ($($value:expr),*) => {$({
+            let value = $value;
+            assert!(is_send(locks.inspect(&value)).await.unwrap().is_some());
+            assert!(!is_send(locks.remove(&value, "other")).await.unwrap());
+        })*};
+    }
+    assert_found!(
+        text.as_str(),
+        text.clone(),
+        Cow::from(&text),
+        Rc::<str>::from(&*text),
+        Box::new(Name(text.clone())),
+        Arc::new(Key::verbatim(&text))
+    );
+    let task = tokio::spawn(async move { locks.inspect(&text).await });
+    assert!(task.await.unwrap().unwrap().is_some());
+}
