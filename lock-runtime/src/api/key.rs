@@ -1,7 +1,6 @@
 //! [`Key`], the macro that creates one, and the arguments that are accepted as keys.
 
 use std::fmt;
-use std::marker::PhantomData;
 use std::ops::Deref;
 
 use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
@@ -164,28 +163,14 @@ impl<K: KeyOrStaticStrElseUseKeyVerbatim> KeyOrStaticStrElseUseKeyVerbatim for &
     }
 }
 
-/// The value of `key = EXPR`. It is invariant, so that the compiler shows its name in the lifetime
-/// error for a borrowed `&str`.
-pub struct BorrowedStrNeedsKeyVerbatim<K>(K, PhantomData<fn(K) -> K>);
-
-/// Wraps the value of `key = EXPR`.
-pub fn key_value<K>(key: K) -> BorrowedStrNeedsKeyVerbatim<K> {
-    BorrowedStrNeedsKeyVerbatim(key, PhantomData)
-}
-
 /// Evaluates `key = EXPR` for a variable or a field, which stays usable.
-#[must_use]
-pub fn borrowed_key<K: KeyOrStaticStrElseUseKeyVerbatim + ?Sized>(
-    BorrowedStrNeedsKeyVerbatim(key, _): BorrowedStrNeedsKeyVerbatim<&K>,
-) -> KeyBuilder {
+pub fn borrowed_key<K: KeyOrStaticStrElseUseKeyVerbatim + ?Sized>(key: &K) -> KeyBuilder {
     key.redis_lock_copy().reject_blank()
 }
 
 /// Evaluates `key = EXPR` for a temporary.
-pub fn owned_key<K: KeyOrStaticStrElseUseKeyVerbatim>(
-    key: BorrowedStrNeedsKeyVerbatim<K>,
-) -> KeyBuilder {
-    key.0.redis_lock_take().reject_blank()
+pub fn owned_key(key: impl KeyOrStaticStrElseUseKeyVerbatim) -> KeyBuilder {
+    key.redis_lock_take().reject_blank()
 }
 
 /// A [`Key`], or anything that dereferences to a `Key` or a `str`.

@@ -1,5 +1,6 @@
 //! Fragments directly in an option, and the keys that result.
 
+use lock_runtime::Key;
 use lock_runtime::redis_lock;
 use tests::calls::{run_while_held, run_with_keys};
 
@@ -28,8 +29,8 @@ fn negated_condition_locks() {
 fn key_uses_the_value_of_a_fragment() {
     macro_rules! generate {
         ($shard:expr) => {
-            #[redis_lock(key = lock_runtime::Key::verbatim($shard), ttl = "30s")]
-            #[redis_lock(key = lock_runtime::Key::verbatim($shard % 7), ttl = "30s")]
+            #[redis_lock(key = Key::verbatim($shard), ttl = "30s")]
+            #[redis_lock(key = Key::verbatim($shard % 7), ttl = "30s")]
             async fn pay() -> Outcome<()> {
                 Ok(())
             }
@@ -54,7 +55,7 @@ fn options_can_be_meta_fragments() {
         ($price:expr) => {
             annotate!(
                 ttl = "30s",
-                key = lock_runtime::Key::verbatim($price * 3),
+                key = Key::verbatim($price * 3),
                 renew,
                 wait = "1s"
             );
@@ -70,7 +71,7 @@ fn whole_attribute_can_be_a_fragment_or_conditional() {
     macro_rules! annotate {
         ($lock:meta, $price:expr) => {
             #[$lock]
-            #[cfg_attr(all(), redis_lock(key = lock_runtime::Key::verbatim($price * 2), ttl = "30s"))]
+            #[cfg_attr(all(), redis_lock(key = Key::verbatim($price * 2), ttl = "30s"))]
             async fn pay() -> Outcome<()> {
                 Ok(())
             }
@@ -79,7 +80,7 @@ fn whole_attribute_can_be_a_fragment_or_conditional() {
     macro_rules! generate {
         ($price:expr) => {
             annotate!(
-                redis_lock(key = lock_runtime::Key::verbatim($price * 3), ttl = "30s"),
+                redis_lock(key = Key::verbatim($price * 3), ttl = "30s"),
                 $price
             );
         };
@@ -94,9 +95,9 @@ fn whole_attribute_can_be_a_fragment_or_conditional() {
 fn keys_that_need_no_grouping_are_unchanged() {
     macro_rules! generate {
         ($id:ident, $sum:expr, $ids:expr) => {
-            #[redis_lock(key = lock_runtime::Key::verbatim(u64::max($sum, 1)), ttl = "30s")]
+            #[redis_lock(key = Key::verbatim(u64::max($sum, 1)), ttl = "30s")]
             #[redis_lock(key = stringify!($sum), ttl = "30s")]
-            #[redis_lock(key = lock_runtime::Key::verbatim(format!("x{}", $sum * 2)), ttl = "30s")]
+            #[redis_lock(key = Key::verbatim(format!("x{}", $sum * 2)), ttl = "30s")]
             #[redis_lock(key = "stock:<sku>", for sku in $ids, ttl = "30s")]
             async fn pay($id: u64) -> Outcome<()> {
                 Ok(())

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::OnDrop;
+use lock_runtime::{Key, OnDrop};
 
 use super::*;
 
@@ -340,7 +340,7 @@ async fn partially_completed_work_is_not_retryable() {
     #[redis_lock(key = "order:<id>", ttl = "30s", manager = locks)]
     async fn pay_with_guard(locks: &LockManager, id: u64) -> Result<(), LockError> {
         locks
-            .lock(lock_runtime::Key::verbatim(format!("stock:{id}")), TTL)
+            .lock(Key::verbatim(format!("stock:{id}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .map(drop)

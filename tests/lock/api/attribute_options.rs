@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
 use tests::managers::{both, patient};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -136,7 +136,7 @@ mod key_expressions {
         Ok(())
     }
 
-    #[redis_lock(key = lock_runtime::Key::verbatim(&key), ttl = "30s", manager = locks, lease = lock)]
+    #[redis_lock(key = Key::verbatim(&key), ttl = "30s", manager = locks, lease = lock)]
     async fn lock_given_key(
         locks: &LockManager,
         key: String,
@@ -171,8 +171,8 @@ mod key_expressions {
     #[tokio::test]
     async fn key_expressions_combine_with_templates_and_are_evaluated_once() {
         #[redis_lock(
-            key = lock_runtime::Key::verbatim(lock_key(&tenant, id)), for id in ids,
-            key = lock_runtime::Key::verbatim(calls.replace(calls.get() + 1)),
+            key = Key::verbatim(lock_key(&tenant, id)), for id in ids,
+            key = Key::verbatim(calls.replace(calls.get() + 1)),
             key = "tenant:<tenant>",
             ttl = "30s", manager = locks, lease = lock,
         )]

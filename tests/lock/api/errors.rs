@@ -8,7 +8,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use lock_runtime::{
-    KeyFault, LockError, LockErrorKind, LockManager, OnDrop, StoreError, StoreErrorKind, redis_lock,
+    Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, StoreError, StoreErrorKind,
+    redis_lock,
 };
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
@@ -55,12 +56,12 @@ mod oversized_key {
         let locks = LockManager::in_memory();
         let long = "长".repeat(1_000_000);
         let guard_api = locks
-            .lock(lock_runtime::Key::verbatim(&long), TTL)
+            .lock(Key::verbatim(&long), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();
         let multi_key = locks
-            .lock_all(["short", &long].map(lock_runtime::Key::verbatim), TTL)
+            .lock_all(["short", &long].map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::{Key, LockError, LockManager};
 use tests::PATIENCE;
 use tests::events::Recorder;
 use tests::managers::both;
@@ -62,11 +62,11 @@ mod lock_order {
 
     async fn nest(locks: &LockManager, outer: &str, inner: &str) {
         let inner = locks
-            .lock(lock_runtime::Key::verbatim(inner), TTL)
+            .lock(Key::verbatim(inner), TTL)
             .wait(PATIENCE)
             .run(async { Ok::<_, LockError>(()) });
         locks
-            .lock(lock_runtime::Key::verbatim(outer), TTL)
+            .lock(Key::verbatim(outer), TTL)
             .run(inner)
             .await
             .unwrap();
@@ -77,7 +77,7 @@ mod lock_order {
         match inner_key {
             Some(key) => {
                 locks
-                    .lock(lock_runtime::Key::verbatim(key), TTL)
+                    .lock(Key::verbatim(key), TTL)
                     .wait(PATIENCE)
                     .run(async { Ok(()) })
                     .await

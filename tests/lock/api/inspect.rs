@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use lock_runtime::{
-    Holder, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoredKind, StoredLock,
+    Holder, Key, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoredKind, StoredLock,
     TopologyKind,
 };
 use tests::cluster::ClusterSet;
@@ -476,7 +476,7 @@ async fn listing_includes_locks_from_all_cluster_nodes() {
     for n in 0..20 {
         guards.push(
             locks
-                .lock(lock_runtime::Key::verbatim(format!("n:{n}")), TTL)
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap(),
@@ -712,7 +712,7 @@ async fn removing_with_an_unknown_token_sends_no_release() {
 async fn in_memory_listing_does_not_hang_on_patterns_with_many_wildcards() {
     let locks = LockManager::in_memory();
     let _guard = locks
-        .lock(lock_runtime::Key::verbatim("a".repeat(200)), TTL)
+        .lock(Key::verbatim("a".repeat(200)), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap();

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockErrorKind, LockManager, OptionFault, ReleaseOutcome};
+use lock_runtime::{Key, LockErrorKind, LockManager, OptionFault, ReleaseOutcome};
 use tests::managers::{both, patient};
 use tests::monitor::Monitor;
 use tests::poll::poll_once;
@@ -67,7 +67,7 @@ mod huge_durations {
         for (n, limit) in HUGE.into_iter().enumerate() {
             held.push(
                 locks
-                    .lock(lock_runtime::Key::verbatim(format!("bounded:{n}")), ttl)
+                    .lock(Key::verbatim(format!("bounded:{n}")), ttl)
                     .max_hold(limit)
                     .acquire(OnDrop::Release)
                     .await
@@ -202,7 +202,7 @@ mod endless_input {
         );
         let guard_api = (
             locks
-                .lock_all(skus().into_iter().map(lock_runtime::Key::verbatim), TTL)
+                .lock_all(skus().into_iter().map(Key::verbatim), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap_err()

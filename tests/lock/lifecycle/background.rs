@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, ReleaseOutcome, redis_lock};
 use tests::events;
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
@@ -54,7 +54,7 @@ mod release_delivery {
             // Another runtime in this process acquires the lock without `wait`.
             let guard = observer.block_on(
                 locks
-                    .lock(lock_runtime::Key::verbatim(format!("job:{n}")), TTL)
+                    .lock(Key::verbatim(format!("job:{n}")), TTL)
                     .acquire(OnDrop::Release),
             );
             let outcome = observer.block_on(guard.expect("the lock was released").release());
@@ -102,7 +102,7 @@ mod release_delivery {
                 .await;
                 for n in 0..u32::try_from(workers).unwrap() {
                     let guard = locks
-                        .lock(lock_runtime::Key::verbatim(format!("job:{n}")), TTL)
+                        .lock(Key::verbatim(format!("job:{n}")), TTL)
                         .acquire(OnDrop::Release)
                         .await;
                     assert_eq!(guard.unwrap().release().await, ReleaseOutcome::Released);
@@ -324,7 +324,7 @@ mod panicking_connection {
         for n in 0..20 {
             renewed.push(
                 locks
-                    .lock(lock_runtime::Key::verbatim(format!("renewed:{n}")), ttl)
+                    .lock(Key::verbatim(format!("renewed:{n}")), ttl)
                     .renew()
                     .acquire(OnDrop::Release)
                     .await

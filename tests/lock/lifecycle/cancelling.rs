@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::redis::aio::{ConnectionLike, MultiplexedConnection};
-use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, ReleaseOutcome, redis, redis_lock};
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
@@ -156,7 +156,7 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
         assert!(
             drop_after(
                 locks
-                    .lock_all(all(keys).into_iter().map(lock_runtime::Key::verbatim), TTL)
+                    .lock_all(all(keys).into_iter().map(Key::verbatim), TTL)
                     .acquire(OnDrop::Release),
                 1
             )
@@ -166,7 +166,7 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
     }
     drop(proxy.take_commands());
     locks
-        .lock_all(all(keys).into_iter().map(lock_runtime::Key::verbatim), TTL)
+        .lock_all(all(keys).into_iter().map(Key::verbatim), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap()
@@ -405,10 +405,7 @@ mod process_exit {
         for n in 0..1_000 {
             guards.push(
                 locks
-                    .lock(
-                        lock_runtime::Key::verbatim(format!("n:{n}")),
-                        Duration::from_secs(2),
-                    )
+                    .lock(Key::verbatim(format!("n:{n}")), Duration::from_secs(2))
                     .acquire(OnDrop::Release)
                     .await
                     .unwrap(),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events::{self, Recorder};
 use tests::managers::{behind_a_proxy, both, patient, patient_behind_a_proxy};
 use tests::process::{one_at_a_time, ran_in_separate_process};
@@ -15,10 +15,7 @@ const TTL: Duration = Duration::from_mins(1);
 
 async fn renewed(locks: &LockManager, key: &str, ttl_ms: u64) -> LockGuard {
     locks
-        .lock(
-            lock_runtime::Key::verbatim(key),
-            Duration::from_millis(ttl_ms),
-        )
+        .lock(Key::verbatim(key), Duration::from_millis(ttl_ms))
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -465,7 +462,7 @@ mod many_leases {
         let mut retained = Vec::new();
         for n in 0..300 {
             let lock = locks
-                .lock(lock_runtime::Key::verbatim(format!("held:{n}")), ttl)
+                .lock(Key::verbatim(format!("held:{n}")), ttl)
                 .renew()
                 .hold_at_least(hold);
             retained.push(lock.acquire(OnDrop::Release).await.unwrap());
@@ -506,7 +503,7 @@ mod many_leases {
                 for n in 0..u64::MAX {
                     let lock = locks
                         .lock(
-                            lock_runtime::Key::verbatim(format!("short:{task}:{n}")),
+                            Key::verbatim(format!("short:{task}:{n}")),
                             Duration::from_millis(150),
                         )
                         .renew();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{Key, LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::events::{self, Recorder};
 use tests::process::ran_in_separate_process;
 use tracing::Level;
@@ -65,8 +65,8 @@ async fn lock_events_and_the_span_keep_their_names_and_fields() {
     }
 }
 
-#[redis_lock(key = Key::verbatim(name), ttl = "10m", if = is_locked, manager = locks)]
-async fn named(locks: &LockManager, name: &str, is_locked: bool) -> Result<(), LockError> {
+#[redis_lock(key = name, ttl = "10m", if = is_locked, manager = locks)]
+async fn named(locks: &LockManager, name: &'static str, is_locked: bool) -> Result<(), LockError> {
     Ok(())
 }
 

@@ -25,7 +25,7 @@ async fn duplicate_does_not_wait_for_the_end_of_the_retention() {
     for backend in backends().await {
         let once = |locks: &LockManager, keys: &[&str]| {
             locks
-                .lock_all(keys.to_vec().iter().map(Key::verbatim), TTL)
+                .lock_all(keys.iter().map(Key::verbatim), TTL)
                 .hold_after_ok(TTL)
         };
         once(&backend.locks, &["a"]).run(succeed()).await.unwrap();
