@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 use std::{env, fs};
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
 use tests::measure::Table;
 use tests::server::RedisServer;
 use tokio::runtime::{Builder, Runtime};
@@ -74,7 +74,7 @@ async fn run_cycles(cycle: Cycle, cycles: u64) -> Result<(), LockError> {
             Cycle::Background => drop(pay_order_in_background(&locks, order_id).await?),
             Cycle::Guard => {
                 let guard = locks
-                    .lock(format!("order:{order_id}"), TTL)
+                    .lock(Key::verbatim(format!("order:{order_id}")), TTL)
                     .acquire(OnDrop::Release)
                     .await?;
                 guard.release().await;

@@ -45,7 +45,8 @@ fn folders_import_only_from_lower_layers() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../lock-runtime/src");
     for (level, layer) in LAYERS.iter().enumerate() {
         for folder in *layer {
-            let code = code(&source.join(folder));
+            // A path in an exported macro is an import of the user's code.
+            let code = code(&source.join(folder)).replace("$crate::__private", "");
             let below = LAYERS[..level].concat();
             // A path must name its folder, because the crate root re-exports items of every layer.
             for path in code.split("crate::").skip(1) {

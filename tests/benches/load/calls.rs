@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lock_runtime::OnDrop;
+use lock_runtime::{Key, OnDrop};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
@@ -49,7 +49,7 @@ pub(crate) fn run(bench: &Bench) -> Vec<Row> {
 pub(crate) async fn child(args: ChildArgs) {
     let locks = args.connect().await;
     run_rounds(&args, |id, barrier| {
-        let request = locks.lock(format!("order:{id}"), TTL);
+        let request = locks.lock(Key::verbatim(format!("order:{id}")), TTL);
         async move {
             let acquired = request.acquire(OnDrop::Release).await;
             barrier.wait_while_held().await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager, OnDrop, redis};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop, redis};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -50,7 +50,7 @@ async fn acquire_all(locks: &LockManager, leases: usize) -> Vec<LockGuard> {
             let mut guards = Vec::new();
             for id in (task..leases).step_by(TASKS) {
                 let acquired = locks
-                    .lock(format!("order:{id}"), TTL)
+                    .lock(Key::verbatim(format!("order:{id}")), TTL)
                     .renew()
                     .acquire(OnDrop::Release)
                     .await;

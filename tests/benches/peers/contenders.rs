@@ -157,7 +157,10 @@ impl Product {
     pub(crate) async fn guard(&self, key: &Key) -> Outcome<LockGuard> {
         Ok(self
             .0
-            .lock(format!("order:{}", key.id), TTL)
+            .lock(
+                lock_runtime::Key::verbatim(format!("order:{}", key.id)),
+                TTL,
+            )
             .acquire(OnDrop::Release)
             .await?)
     }

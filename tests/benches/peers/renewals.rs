@@ -4,7 +4,7 @@ use std::process;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, OnDrop, redis};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop, redis};
 use redis::aio::MultiplexedConnection;
 use tests::measure::Table;
 use tests::proxy::{Command, Flow, Proxy};
@@ -35,7 +35,7 @@ async fn take(locks: &LockManager, count: usize, ttl: Duration) -> Vec<LockGuard
             let mut guards = Vec::new();
             for id in (task..count).step_by(64) {
                 let taken = locks
-                    .lock(format!("order:{id}"), ttl)
+                    .lock(Key::verbatim(format!("order:{id}")), ttl)
                     .renew()
                     .acquire(OnDrop::Release)
                     .await;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    Lease, LockError, LockErrorKind, LockGuard, LockManager, LockRequest, OnDrop, ReleaseOutcome,
-    redis_lock,
+    Key, Lease, LockError, LockErrorKind, LockGuard, LockManager, LockRequest, OnDrop,
+    ReleaseOutcome, redis_lock,
 };
 use tests::call_log::CallRecord;
 use tests::history::Mode;
@@ -274,10 +274,14 @@ pub(crate) struct GuardCalls {
 impl GuardCalls {
     fn request(&self, keys: &[u64], body: &Body) -> LockRequest {
         let request = match keys {
-            [key] => self.locks.lock(format!("k:{key}"), body.ttl),
-            several => self
-                .locks
-                .lock_all(several.iter().map(|key| format!("k:{key}")), body.ttl),
+            [key] => self.locks.lock(Key::verbatim(format!("k:{key}")), body.ttl),
+            several => self.locks.lock_all(
+                several
+                    .iter()
+                    .map(|key| format!("k:{key}"))
+                    .map(Key::verbatim),
+                body.ttl,
+            ),
         };
         let request = match body.mode {
             Mode::Exclusive => request,

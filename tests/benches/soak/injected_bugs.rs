@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockManager, OnDrop};
+use lock_runtime::{Key, LockManager, OnDrop};
 use tests::PATIENCE;
 use tests::bystanders::{self, Harm};
 use tests::call_log::{Call, CallHistory, Outcome};
@@ -320,7 +320,7 @@ async fn leases(database: Database, detected: &mut DetectedBugs) {
     let faults = locks.faults().expect("the locks are in memory");
     let acquire = async |key: &str, ttl| {
         locks
-            .lock(key, ttl)
+            .lock(Key::verbatim(key), ttl)
             .acquire(OnDrop::Release)
             .await
             .expect("the lock is free")

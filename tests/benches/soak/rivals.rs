@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, OnDrop};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -52,7 +52,11 @@ pub(crate) async fn work(worker: Worker, [holder_manager, rival_manager]: [LockM
     while !worker.is_stopping() {
         worker.tally.add("calls");
         let key = format!("k:{}:{}", worker.number, pairs.len());
-        match holder_manager.lock(key, TTL).acquire(OnDrop::Release).await {
+        match holder_manager
+            .lock(Key::verbatim(key), TTL)
+            .acquire(OnDrop::Release)
+            .await
+        {
             Ok(guard) => {
                 worker.tally.add("ran");
                 pairs.spawn(hold(worker.clone(), guard, rival_manager.clone()));
@@ -72,7 +76,7 @@ async fn hold(worker: Worker, guard: LockGuard, rival_manager: LockManager) {
     while !worker.is_stopping() {
         if rival.is_none()
             && let Ok(guard) = rival_manager
-                .lock(key.clone(), TTL)
+                .lock(Key::verbatim(&key), TTL)
                 .acquire(OnDrop::Release)
                 .await
         {

@@ -7,7 +7,7 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use lock_runtime::{Lease, LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, Lease, LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
 use tests::history::{Mode, Section};
 use tests::poll;
 use tests::random::Random;
@@ -159,7 +159,9 @@ struct Write {
 impl Write {
     /// Makes a call of this kind, and stops its body.
     async fn call(&self, kind: Kind, keys: &[String], locks: &LockManager) -> Outcome {
-        let lock = locks.lock_all(keys, self.body.ttl).wait(self.body.wait);
+        let lock = locks
+            .lock_all(keys.iter().map(Key::verbatim), self.body.ttl)
+            .wait(self.body.wait);
         match kind {
             Kind::Plain | Kind::Several => self.stop(exclusive(keys, self)).await,
             Kind::Renewed => self.stop(renewed(keys, self)).await,
@@ -214,7 +216,7 @@ writer!(releasing, write, ttl = write.body.ttl, on_cancel = release);
 // Its ttl is so short that it rarely has to extend its caller's lease.
 writer!(reentered, write, ttl = "10ms");
 
-#[redis_lock(key = key, ttl = body.ttl, wait = body.wait, lease = lock)]
+#[redis_lock(key = Key::verbatim(key), ttl = body.ttl, wait = body.wait, lease = lock)]
 async fn complete(key: &str, body: Body) -> Outcome {
     body.run(lock).await;
     Ok(())

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, redis};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, redis};
 use tests::managers::{behind_a_proxy, patient_behind_a_proxy};
 use tests::proxy::Flow;
 use tests::{PATIENCE, eventually};
@@ -19,7 +19,7 @@ fn calls(locks: &LockManager, name: &str, count: usize) -> JoinSet<Result<LockGu
     (0..count)
         .map(|n| {
             locks
-                .lock(format!("{name}:{n}"), TTL)
+                .lock(Key::verbatim(format!("{name}:{n}")), TTL)
                 .acquire(OnDrop::Release)
         })
         .collect()
@@ -54,7 +54,9 @@ async fn backlog_of_replies_is_delivered_in_batches() {
     let round = Arc::new(AtomicUsize::new(0));
     let mut calls = JoinSet::new();
     for n in 0..CALLS {
-        let acquire = locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release);
+        let acquire = locks
+            .lock(Key::verbatim(format!("n:{n}")), TTL)
+            .acquire(OnDrop::Release);
         let round = Arc::clone(&round);
         calls.spawn(async move { (acquire.await.unwrap(), round.load(Ordering::Relaxed)) });
     }

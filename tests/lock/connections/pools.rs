@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{Key, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use redis::RedisError;
 use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
 use redis::cluster::ClusterClient;
@@ -105,7 +105,7 @@ async fn pool_serves_more_callers_than_connections() {
         for n in 0..40 {
             guards.push(
                 locks
-                    .lock(format!("{kind}:{n}"), TTL)
+                    .lock(Key::verbatim(format!("{kind}:{n}")), TTL)
                     .renew()
                     .acquire(OnDrop::Release)
                     .await
@@ -315,7 +315,7 @@ mod cluster_client {
                 slots.push(slot);
                 guards.push(
                     locks
-                        .lock(key, ttl)
+                        .lock(Key::verbatim(key), ttl)
                         .renew()
                         .acquire(OnDrop::Release)
                         .await

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{
-    Credentials, LockError, LockErrorKind, OnDrop, ReleaseOutcome, StoreErrorKind, Tls,
+    Credentials, Key, LockError, LockErrorKind, OnDrop, ReleaseOutcome, StoreErrorKind, Tls,
 };
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
@@ -151,7 +151,7 @@ async fn burst_that_exceeds_the_socket_buffer_is_written_completely() {
     let padding = "x".repeat(1_000);
     let acquire = |n| {
         locks
-            .lock(format!("{n}:{padding}"), TTL * 10)
+            .lock(Key::verbatim(format!("{n}:{padding}")), TTL * 10)
             .acquire(OnDrop::Release)
     };
     let mut calls: Vec<_> = (0..6_000).map(|n| Box::pin(acquire(n))).collect();
@@ -363,7 +363,7 @@ async fn clusters_and_quorums_are_reached_over_tls() {
     let locks = with().address_map(map).connect(&url).await.unwrap();
     for n in 0..20 {
         let guard = locks
-            .lock(format!("n:{n}"), TTL)
+            .lock(Key::verbatim(format!("n:{n}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();

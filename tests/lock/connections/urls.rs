@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    Credentials, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, Tls,
+    Credentials, Key, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome,
+    StoreErrorKind, Tls,
 };
 use tests::cluster::start_single;
 use tests::managers::patient;
@@ -143,7 +144,7 @@ async fn assert_accepted_everywhere(queries: &[&str]) {
         for (index, query) in queries.iter().enumerate() {
             let locks = connect(&format!("{url}?{query}")).await;
             let guard = locks
-                .lock(format!("order:{index}"), TTL)
+                .lock(Key::verbatim(format!("order:{index}")), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use lock_runtime::{LockError, LockManager, LockRequest};
+use lock_runtime::{Key, LockError, LockManager, LockRequest};
 use tests::bystanders::{MARGIN, RESERVATION, check};
 use tests::call_log::{CallHistory, CallLog};
 use tests::history::Mode;
@@ -182,8 +182,8 @@ struct Caller {
 impl Caller {
     fn request(&self, plan: &Plan) -> LockRequest {
         let request = match &plan.key_names()[..] {
-            [key] => self.locks.lock(key.clone(), TTL),
-            keys => self.locks.lock_all(keys.to_vec(), TTL),
+            [key] => self.locks.lock(Key::verbatim(&key), TTL),
+            keys => self.locks.lock_all(keys.iter().map(Key::verbatim), TTL),
         };
         match plan.mode {
             Mode::Exclusive => request.wait(plan.wait),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop};
 use tokio::task::JoinHandle;
 
 use crate::support::freeze_clock;
@@ -29,7 +29,7 @@ fn batch(locks: &LockManager, ids: Range<usize>, wait: Duration) -> BoxStream<'s
     let (locks, count) = (locks.clone(), ids.len());
     let acquire = move |id| {
         locks
-            .lock(format!("order:{id}"), TTL)
+            .lock(Key::verbatim(format!("order:{id}")), TTL)
             .wait(wait)
             .acquire(OnDrop::Release)
     };
@@ -40,5 +40,10 @@ fn batch(locks: &LockManager, ids: Range<usize>, wait: Duration) -> BoxStream<'s
 }
 
 fn spawn_call(locks: &LockManager, key: &str, wait: Duration) -> JoinHandle<Acquired> {
-    tokio::spawn(locks.lock(key, TTL).wait(wait).acquire(OnDrop::Release))
+    tokio::spawn(
+        locks
+            .lock(Key::verbatim(key), TTL)
+            .wait(wait)
+            .acquire(OnDrop::Release),
+    )
 }

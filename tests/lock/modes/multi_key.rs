@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{
-    KeyFault, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
+    Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
 };
 use tests::monitor::Monitor;
 use tests::proxy::{Fault, Proxy};
@@ -161,7 +161,7 @@ async fn call_is_limited_to_1000_distinct_keys() {
         let keys: Vec<String> = (0..=1_000).map(|n| format!("n:{n}")).collect();
         let guard = backend
             .locks
-            .lock_all(&keys[..1_000], TTL)
+            .lock_all(keys[..1_000].iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -169,7 +169,7 @@ async fn call_is_limited_to_1000_distinct_keys() {
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
         let error = backend
             .locks
-            .lock_all(&keys, TTL)
+            .lock_all(keys.iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();

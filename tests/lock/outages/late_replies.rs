@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis};
+use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis};
 use tests::cluster::{ClusterSet, key_in, slot_of};
 use tests::managers::{patient, patient_connection};
 use tests::poll::poll_once;
@@ -250,7 +250,7 @@ async fn stalled_importing_node_does_not_fail_renewals_in_slots_that_are_not_mig
     let ttl = Duration::from_secs(9);
     let renewed = async |prefix| {
         locks
-            .lock(key_in(prefix, &(0..=5_000)), ttl)
+            .lock(Key::verbatim(key_in(prefix, &(0..=5_000))), ttl)
             .renew()
             .acquire(OnDrop::Release)
             .await
@@ -279,7 +279,7 @@ async fn concurrent_calls_upload_a_script_once() {
     let locks = patient().connect(&proxy.url()).await.unwrap();
     let calls = (0..20).map(|n| {
         locks
-            .lock(format!("n:{n}"), TTL)
+            .lock(Key::verbatim(format!("n:{n}")), TTL)
             .shared()
             .acquire(OnDrop::Release)
     });
@@ -310,7 +310,7 @@ async fn spare_connections_are_limited_even_if_their_handshakes_succeed() {
     for n in 0..15 {
         assert!(
             locks
-                .lock(format!("n:{n}"), TTL)
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .is_err()
@@ -348,8 +348,8 @@ async fn calls_survive_a_short_stall_after_their_connections_were_replaced() {
 
     // Each runtime has its own connection, and one spare connection closes both.
     let call = |id: u32| {
-        let warm_up = locks.lock(format!("warm-up:{id}"), TTL);
-        let order = locks.lock(format!("order:{id}"), TTL);
+        let warm_up = locks.lock(Key::verbatim(format!("warm-up:{id}")), TTL);
+        let order = locks.lock(Key::verbatim(format!("order:{id}")), TTL);
         tokio::task::spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {

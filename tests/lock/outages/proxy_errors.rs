@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, redis};
+use lock_runtime::{Key, LockManager, OnDrop, redis};
 use tests::cluster::{ClusterSet, key_in};
 use tests::managers::{patient, patient_behind_a_proxy, patient_connection};
 use tests::proxy::{Command, Fault, Proxy};
@@ -36,7 +36,7 @@ async fn make_calls(locks: &LockManager, tag: &str) {
         ticks.tick().await;
         // A quorum grants the lock without its failing server.
         if let Ok(guard) = locks
-            .lock(format!("{{{tag}}}:{call}"), TTL)
+            .lock(Key::verbatim(format!("{{{tag}}}:{call}")), TTL)
             .acquire(OnDrop::Release)
             .await
         {
@@ -113,7 +113,7 @@ async fn assert_retry_is_prompt(
     }
     assert!(
         locks
-            .lock(name, TTL)
+            .lock(Key::verbatim(name), TTL)
             .acquire(OnDrop::Release)
             .await
             .is_err()

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, LockRequest, OnDrop};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -44,7 +44,10 @@ async fn spawn_waiters(
         for server in servers {
             server.set_px(&stored, "another holder", 600_000).await;
         }
-        let request = mode(number, locks.lock(&**key, TTL).wait(Duration::MAX));
+        let request = mode(
+            number,
+            locks.lock(Key::verbatim(&**key), TTL).wait(Duration::MAX),
+        );
         waiters.push(tokio::spawn(request.acquire(OnDrop::Release)));
     }
     tokio::task::yield_now().await;
@@ -189,7 +192,7 @@ async fn new_calls_do_not_wait_for_paced_retries() {
     let call = |number| {
         tokio::spawn(
             locks
-                .lock(format!("free:{number}"), TTL)
+                .lock(Key::verbatim(format!("free:{number}")), TTL)
                 .acquire(OnDrop::Release),
         )
     };

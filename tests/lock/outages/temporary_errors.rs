@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::{ClusterSet, key_in};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Fault, Flow, Proxy};
@@ -113,7 +113,7 @@ async fn script_rejected_by_an_isolated_primary_is_retried_on_the_new_primary() 
     proxies.for_node(old).every("EVALSHA", Fault::error(reply));
     cluster.fail_over_to(cluster.replica_of(old)).await;
     let guard = locks
-        .lock(key_in("a:", &(0..=5_000)), TTL)
+        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL)
         .fenced()
         .acquire(OnDrop::Release)
         .await

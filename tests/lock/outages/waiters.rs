@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop, StoreErrorKind};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, LockRequest, OnDrop, StoreErrorKind};
 use tests::cluster::{ClusterSet, slot_of, start_single};
 use tests::events::{Event, Recorder};
 use tests::managers::{patient, patient_behind_a_proxy};
@@ -37,7 +37,7 @@ async fn spawn_waiter(
 }
 
 async fn wait_forever(servers: &[&RedisServer], locks: &LockManager, key: &str) -> Waiter {
-    let request = locks.lock(key, TTL).wait(Duration::MAX);
+    let request = locks.lock(Key::verbatim(key), TTL).wait(Duration::MAX);
     spawn_waiter(servers, locks, key, request).await
 }
 
@@ -337,7 +337,7 @@ async fn waiters_beside_a_permanent_replica_warn_once_and_open_few_connections()
     let (events, _installed) = Recorder::install();
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     for key in (0..50).map(|key: u32| key.to_string()) {
-        let request = locks.lock(&*key, TTL).wait(Duration::MAX);
+        let request = locks.lock(Key::verbatim(&*key), TTL).wait(Duration::MAX);
         drop(spawn_waiter(&[&server], &locks, &key, request).await);
     }
     let (began, before) = (Instant::now(), proxy.accepted());

@@ -7,7 +7,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, TopologyKind, redis_lock,
+    Key, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, TopologyKind, redis_lock,
 };
 use tests::PATIENCE;
 use tests::cluster::ClusterSet;
@@ -240,13 +240,16 @@ async fn multi_key_lock_is_atomic(managers: &Managers) {
         let keys = ["x", "y", "z"].map(|name| format!("{{c}}:{held}:{name}"));
         let guard = managers
             .one
-            .lock_all([keys[held].clone(), format!("{{c}}:{held}:other")], TTL)
+            .lock_all(
+                [keys[held].clone(), format!("{{c}}:{held}:other")].map(Key::verbatim),
+                TTL,
+            )
             .acquire(OnDrop::Release)
             .await
             .unwrap();
         let error = managers
             .other
-            .lock_all(&keys, TTL)
+            .lock_all(keys.iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();
@@ -260,7 +263,7 @@ async fn multi_key_lock_is_atomic(managers: &Managers) {
         let free = keys.iter().filter(|key| **key != keys[held]);
         let free = managers
             .other
-            .lock_all(free, TTL)
+            .lock_all(free.map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();

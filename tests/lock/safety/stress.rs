@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::PATIENCE;
 use tests::history::{History, Mode, Section, Violation};
 use tests::process::{Process, one_at_a_time};
@@ -116,8 +116,8 @@ impl Run {
 
 async fn acquire(locks: &LockManager, keys: &[String], mode: Mode) -> Result<LockGuard, LockError> {
     let request = match keys {
-        [key] => locks.lock(key, TTL),
-        multi_key => locks.lock_all(multi_key, TTL),
+        [key] => locks.lock(Key::verbatim(key), TTL),
+        multi_key => locks.lock_all(multi_key.iter().map(Key::verbatim), TTL),
     };
     let request = match mode {
         Mode::Exclusive => request,

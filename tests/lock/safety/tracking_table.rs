@@ -10,7 +10,7 @@ mod scene;
 use std::time::Duration;
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockGuard, OnDrop, OnLost, ReleaseOutcome, redis_lock,
+    Key, LockError, LockErrorKind, LockGuard, OnDrop, OnLost, ReleaseOutcome, redis_lock,
 };
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
@@ -19,7 +19,7 @@ use tests::{PATIENCE, eventually};
 use self::scene::{Deployment, Scene};
 use crate::support::{TTL, expect_busy, lock_exclusive, two_processes};
 
-#[redis_lock(key = &scene.key, ttl = "30s", manager = scene.locks, release = background)]
+#[redis_lock(key = Key::verbatim(&scene.key), ttl = "30s", manager = scene.locks, release = background)]
 async fn released_in_background(scene: &Scene<'_>) -> Result<(), LockError> {
     Ok(())
 }

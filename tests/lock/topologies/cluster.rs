@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, LockManagerBuilder, OnDrop};
+use lock_runtime::{Key, LockGuard, LockManager, LockManagerBuilder, OnDrop};
 use tests::cluster::{ClusterSet, key_in};
 use tests::history::History;
 use tests::{PATIENCE, eventually};
@@ -97,7 +97,7 @@ fn spawn_workers(
                 offset = 1 - offset;
                 let key = &keys[(n + offset) % keys.len()];
                 match locks
-                    .lock(key, TTL)
+                    .lock(Key::verbatim(key), TTL)
                     .wait(PATIENCE)
                     .acquire(OnDrop::Release)
                     .await
@@ -141,7 +141,12 @@ pub(crate) async fn acquire_renewed_batch(
         let began = Instant::now();
         let mut acquisitions = tokio::task::JoinSet::new();
         for key in &keys {
-            acquisitions.spawn(locks.lock(key, ttl).renew().acquire(OnDrop::Release));
+            acquisitions.spawn(
+                locks
+                    .lock(Key::verbatim(key), ttl)
+                    .renew()
+                    .acquire(OnDrop::Release),
+            );
         }
         let guards = acquisitions
             .join_all()

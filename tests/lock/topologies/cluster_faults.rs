@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_behind_a_proxy, start_single};
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
@@ -40,7 +40,11 @@ async fn clients(node: &RedisServer) -> BTreeSet<u64> {
 }
 
 async fn try_lock_and_release(locks: &LockManager, key: &str) -> bool {
-    match locks.lock(key, TTL).acquire(OnDrop::Release).await {
+    match locks
+        .lock(Key::verbatim(key), TTL)
+        .acquire(OnDrop::Release)
+        .await
+    {
         Ok(guard) => guard.release().await == ReleaseOutcome::Released,
         Err(error) => {
             assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
@@ -69,7 +73,7 @@ async fn calls_move_from_an_unresponsive_node_to_its_promoted_replica() {
     let affected = key_in("a:", &(0..=5_000));
     let other = key_in("b:", &(6_000..=10_000));
     let renewed = locks
-        .lock(key_in("r:", &(0..=5_000)), TTL)
+        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -97,7 +101,7 @@ async fn calls_move_from_an_unresponsive_node_to_its_promoted_replica() {
                 "this key is on a healthy node"
             );
             let rejection = locks
-                .lock(&affected, TTL)
+                .lock(Key::verbatim(&affected), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .err();
@@ -142,7 +146,7 @@ async fn unresponsive_node_does_not_delay_renewals_on_healthy_nodes() {
     let locks = builder.connect(&proxies.url()).await.unwrap();
     let unresponsive = proxies.for_node(&cluster.nodes()[0]);
     let first = locks
-        .lock(key_in("a:", &(0..=5_000)), long)
+        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), long)
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -157,7 +161,7 @@ async fn unresponsive_node_does_not_delay_renewals_on_healthy_nodes() {
         .await;
     unresponsive.black_hole();
     let guard = locks
-        .lock(key_in("b:", &(6_000..=10_000)), short)
+        .lock(Key::verbatim(key_in("b:", &(6_000..=10_000))), short)
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -237,7 +241,7 @@ async fn renewals_with_replica_acknowledgement_move_to_the_new_primary() {
     let locks = builder.connect(&cluster.url()).await.unwrap();
     let old = &cluster.nodes()[0];
     let guard = locks
-        .lock(key_in("r:", &(0..=5_000)), TTL)
+        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -326,7 +330,7 @@ async fn idle_connections_dropped_by_a_firewall_are_replaced() {
         .for_each(tests::proxy::Proxy::black_hole_existing);
     for key in &keys {
         let guard = locks
-            .lock(key, TTL)
+            .lock(Key::verbatim(key), TTL)
             .acquire(OnDrop::Release)
             .await
             .expect("every node is healthy");
@@ -344,7 +348,7 @@ async fn calls_move_from_a_loading_node_to_its_promoted_replica() {
     let loading = &cluster.nodes()[0];
     let key = key_in("a:", &(0..=5_000));
     let renewed = locks
-        .lock(key_in("r:", &(0..=5_000)), TTL / 2)
+        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL / 2)
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -356,7 +360,7 @@ async fn calls_move_from_a_loading_node_to_its_promoted_replica() {
         .for_node(loading)
         .every_where(is_data_command, reply);
     let error = locks
-        .lock(&key, TTL)
+        .lock(Key::verbatim(&key), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap_err();
@@ -402,7 +406,7 @@ async fn temporary_cluster_errors_are_retried() {
         proxy.take_commands();
         proxy.next("SET", Fault::error(rejection));
         let guard = locks
-            .lock(&key, TTL)
+            .lock(Key::verbatim(&key), TTL)
             .renew()
             .acquire(OnDrop::Release)
             .await
@@ -450,7 +454,7 @@ async fn unassigned_slot_affects_only_its_own_keys() {
         node.call::<()>(&["CLUSTER", "DELSLOTS", &slot]).await;
     }
     let error = locks
-        .lock(&key, TTL)
+        .lock(Key::verbatim(&key), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap_err();
@@ -494,7 +498,7 @@ mod migrated_slot {
         let from = &cluster.nodes()[0];
         let to = &cluster.nodes()[1];
         let guard = locks
-            .lock(key_in("a:", &(0..=5_000)), TTL)
+            .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -513,7 +517,7 @@ mod migrated_slot {
             .next();
         let (slot, name) = other.expect("there are more slots");
         let dropped = locks
-            .lock(name, TTL)
+            .lock(Key::verbatim(name), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -540,7 +544,11 @@ mod migrated_slot {
         let slot = slot_of(&format!("lock:{name}"));
         assert!(try_lock_and_release(&locks, &key_in("b:", &(0..=5_000))).await);
         proxies.for_node(from).next("SET", Fault::HoldReply);
-        let call = tokio::spawn(locks.lock(name, TTL).acquire(OnDrop::Release));
+        let call = tokio::spawn(
+            locks
+                .lock(Key::verbatim(name), TTL)
+                .acquire(OnDrop::Release),
+        );
         eventually("the request is executed", PATIENCE, async || {
             from.exists(&key).await
         })
@@ -675,7 +683,7 @@ async fn lock_listing_is_marked_incomplete_if_a_node_is_down() {
     let proxies = cluster.proxies();
     let locks = connect_through(&proxies).await;
     let _guard = locks
-        .lock(key_in("a:", &(0..=1_000)), TTL)
+        .lock(Key::verbatim(key_in("a:", &(0..=1_000))), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap();
@@ -694,7 +702,7 @@ async fn lock_listing_skips_a_node_that_fails_during_the_search() {
     let locks = connect_through(&proxies).await;
     let name = key_in("a:", &(0..=1_000));
     let guard = locks
-        .lock(name, TTL)
+        .lock(Key::verbatim(name), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap();

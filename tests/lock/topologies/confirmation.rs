@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, LockManagerBuilder, LockRequest, OnDrop, ReleaseOutcome,
-    StoreErrorKind,
+    Key, LockError, LockErrorKind, LockManager, LockManagerBuilder, LockRequest, OnDrop,
+    ReleaseOutcome, StoreErrorKind,
 };
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -95,7 +95,9 @@ impl Scene {
     async fn fail_many_calls(&self) {
         let calls = (0..CALLS).map(|id| {
             let keys = [format!("a:{id}"), format!("b:{id}")];
-            self.locks.lock_all(keys, TTL).acquire(OnDrop::Release)
+            self.locks
+                .lock_all(keys.into_iter().map(Key::verbatim), TTL)
+                .acquire(OnDrop::Release)
         });
         assert!(join_all(calls).await.iter().all(Result::is_err));
     }

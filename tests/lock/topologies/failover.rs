@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, OnDrop, redis};
+use lock_runtime::{Key, LockManager, OnDrop, redis};
 use redis::aio::MultiplexedConnection;
 use tests::clock::{instant_ns, now_ns};
 use tests::history::{History, Interval, Violation};
@@ -92,7 +92,7 @@ impl Worker {
             let called = Instant::now();
             let attempt = self
                 .locks
-                .lock(format!("k:{}", n % 5), TTL)
+                .lock(Key::verbatim(format!("k:{}", n % 5)), TTL)
                 .wait(WAIT)
                 .acquire(OnDrop::Release)
                 .await;

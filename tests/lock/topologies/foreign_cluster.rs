@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_single};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -231,7 +231,7 @@ async fn calls_with_wait_succeed_after_the_cluster_is_created_again() {
     let calls = keys().map(|key| {
         tokio::spawn(
             locks
-                .lock(key, TTL)
+                .lock(Key::verbatim(key), TTL)
                 .wait(PATIENCE * 6)
                 .acquire(OnDrop::Release),
         )

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies};
 use tests::proxy::{Command, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -147,7 +147,7 @@ async fn assert_calls_succeed(locks: &LockManager, key: &str) {
 
 async fn assert_lease_is_renewed(locks: &LockManager, key: &str) {
     let guard = locks
-        .lock(key, RENEWED_TTL)
+        .lock(Key::verbatim(key), RENEWED_TTL)
         .renew()
         .acquire(OnDrop::Release)
         .await

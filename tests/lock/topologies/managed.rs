@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::PATIENCE;
 use tests::cluster;
 use tests::events::Recorder;
@@ -279,7 +279,11 @@ async fn without_the_asking_command_only_keys_in_a_migrating_slot_are_unavailabl
         .connect(&format!("redis+cluster://127.0.0.1:{old}"))
         .await
         .unwrap();
-    let acquire = |key: &str| locks.lock(key, PATIENCE * 3).acquire(OnDrop::Release);
+    let acquire = |key: &str| {
+        locks
+            .lock(Key::verbatim(key), PATIENCE * 3)
+            .acquire(OnDrop::Release)
+    };
 
     let error = acquire("order:1").await.unwrap_err();
     assert!(

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, ServerRole, TopologyKind,
+    Key, LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, ServerRole, TopologyKind,
 };
 use tests::history::History;
 use tests::monitor::Monitor;
@@ -370,7 +370,7 @@ async fn calls_do_not_wait_for_unresponsive_servers() {
     let calls: Vec<_> = (0..20)
         .map(|n| {
             let call = locks
-                .lock(format!("order:{n}"), TTL)
+                .lock(Key::verbatim(format!("order:{n}")), TTL)
                 .acquire(OnDrop::Release);
             tokio::spawn(async move {
                 let began = Instant::now();
@@ -422,7 +422,7 @@ async fn pausing_servers_preserves_mutual_exclusion() {
                     let ttl = Duration::from_secs(1);
                     let key = format!("k:{}", n % 3);
                     let attempt = locks
-                        .lock(key, ttl)
+                        .lock(Key::verbatim(key), ttl)
                         .wait(Duration::from_millis(300))
                         .acquire(OnDrop::Release)
                         .await;

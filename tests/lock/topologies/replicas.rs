@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{Key, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::ClusterSet;
 use tests::events;
 use tests::monitor::{Executed, Monitor};
@@ -100,7 +100,13 @@ async fn concurrent_acquisitions_share_a_wait_command() {
     );
     let monitor = Monitor::attach(&primary);
     let tasks: Vec<_> = (0..200)
-        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)))
+        .map(|n| {
+            tokio::spawn(
+                locks
+                    .lock(Key::verbatim(format!("n:{n}")), TTL)
+                    .acquire(OnDrop::Release),
+            )
+        })
         .collect();
     let mut guards = Vec::new();
     for task in tasks {
@@ -165,7 +171,13 @@ async fn unacknowledged_grant_is_rolled_back() {
     }
     let monitor = Monitor::attach(&primary);
     let tasks: Vec<_> = (0..50)
-        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)))
+        .map(|n| {
+            tokio::spawn(
+                locks
+                    .lock(Key::verbatim(format!("n:{n}")), TTL)
+                    .acquire(OnDrop::Release),
+            )
+        })
         .collect();
     for task in tasks {
         let error = task.await.unwrap().unwrap_err();
@@ -286,7 +298,7 @@ async fn connect_checks_for_the_wait_command_and_unsafe_server_settings() {
 async fn use_all_connections(locks: &LockManager) {
     for n in 0..8 {
         let guard = locks
-            .lock(format!("warm:{n}"), TTL)
+            .lock(Key::verbatim(format!("warm:{n}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -412,7 +424,7 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
     let began = Instant::now();
     for n in 0..8 {
         let guard = locks
-            .lock(format!("n:{n}"), TTL)
+            .lock(Key::verbatim(format!("n:{n}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .expect("the server is healthy");
@@ -451,7 +463,9 @@ async fn each_connection_has_at_most_one_wait_command_in_flight() {
     let mut tasks = Vec::new();
     for n in 0..200 {
         tasks.push(tokio::spawn(
-            locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release),
+            locks
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
+                .acquire(OnDrop::Release),
         ));
         tokio::task::yield_now().await;
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome, ServerRole,
+    Key, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome, ServerRole,
     StoreErrorKind, TopologyKind,
 };
 use redis::aio::MultiplexedConnection;
@@ -58,7 +58,7 @@ impl Workers {
                         let key = format!("k:{}", n % 3);
                         let wait = Duration::from_millis(300);
                         let attempt = locks
-                            .lock(key, Duration::from_secs(2))
+                            .lock(Key::verbatim(key), Duration::from_secs(2))
                             .wait(wait)
                             .acquire(OnDrop::Release);
                         let attempt = tokio::time::timeout(PATIENCE, attempt)
@@ -300,7 +300,7 @@ async fn no_call_fails_during_a_graceful_failover() {
                 // The call uses `wait`, because the key can briefly remain on a new primary that
                 // did not receive the previous release.
                 let guard = locks
-                    .lock(format!("n:{n}"), TTL)
+                    .lock(Key::verbatim(format!("n:{n}")), TTL)
                     .wait(PATIENCE)
                     .acquire(OnDrop::Release)
                     .await
@@ -563,7 +563,7 @@ mod scripted {
                     // A release may go to the new primary and leave the key on the old one, because
                     // these servers do not replicate. So the key differs after each failover.
                     let Ok(guard) = locks
-                        .lock(format!("order:{server}"), TTL)
+                        .lock(Key::verbatim(format!("order:{server}")), TTL)
                         .acquire(OnDrop::Release)
                         .await
                     else {

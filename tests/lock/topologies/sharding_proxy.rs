@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    LockError, LockErrorKind, LockGuard, LockManager, OnDrop, Problem, ReleaseOutcome, redis_lock,
+    Key, LockError, LockErrorKind, LockGuard, LockManager, OnDrop, Problem, ReleaseOutcome,
+    redis_lock,
 };
 use tests::events::{Event, Recorder};
 use tests::managers::patient;
@@ -84,7 +85,7 @@ async fn is_granted(
     names: &[String],
     (mode, wait): (Mode, Duration),
 ) -> bool {
-    match mode(locks.lock_all(names, TTL))
+    match mode(locks.lock_all(names.iter().map(Key::verbatim), TTL))
         .wait(wait)
         .acquire(OnDrop::Release)
         .await
@@ -156,7 +157,7 @@ async fn key_on_another_shard_is_found_in_any_position_through_twemproxy() {
             names.push(sharded.name_on(usize::from(at == position), start).await);
         }
         let error = locks
-            .lock_all(&names, TTL)
+            .lock_all(names.iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();
@@ -293,7 +294,7 @@ impl Unconfirmed {
         let fails = move |command: &Command| command.args.get(3) == Some(&key.as_bytes().to_vec());
         links[2].next_where(fails.clone(), fault);
         let guard = locks
-            .lock_all(&names, TTL)
+            .lock_all(names.iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -410,13 +411,13 @@ async fn most_keys_that_a_call_may_have_are_confirmed_through_twemproxy() {
     let locks = sharded.connect().await;
     let names = |tag| -> Vec<_> { (0..1000).map(|sku| format!("{tag}stock:{sku}")).collect() };
     let guard = locks
-        .lock_all(names("{shop}:"), TTL)
+        .lock_all(names("{shop}:").into_iter().map(Key::verbatim), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let error = locks
-        .lock_all(names(""), TTL)
+        .lock_all(names("").into_iter().map(Key::verbatim), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap_err();

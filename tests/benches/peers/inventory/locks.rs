@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
-use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop, redis, redis_lock};
+use lock_runtime::{
+    Key, LockError, LockGuard, LockManager, LockRequest, OnDrop, redis, redis_lock,
+};
 use tests::managers::{patient, patient_connection};
 use tests::quorum::url_of;
 use tests::random::Random;
@@ -124,7 +126,8 @@ impl Lock {
                 let give_up = Instant::now() + self.wait;
                 let mut guards = Vec::new();
                 for name in names.collect::<BTreeSet<_>>() {
-                    let request = (self.mode)(locks.lock(name, TTL)).wait(give_up - Instant::now());
+                    let request = (self.mode)(locks.lock(Key::verbatim(name), TTL))
+                        .wait(give_up - Instant::now());
                     guards.push(unless_busy(request.acquire(OnDrop::Release).await)?);
                 }
                 let times = work(body).await;
@@ -148,7 +151,10 @@ impl Lock {
         names: Vec<String>,
         body: Duration,
     ) -> Result<[Instant; 2], LockError> {
-        let request = || (self.mode)(locks.lock_all(names.clone(), TTL)).wait(self.wait);
+        let request = || {
+            (self.mode)(locks.lock_all(names.clone().into_iter().map(Key::verbatim), TTL))
+                .wait(self.wait)
+        };
         match self.interface {
             Interface::Attribute => locked(locks, &names, self.wait, body).await,
             Interface::Fenced => fenced(locks, &names[0], self.wait, body).await,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::OnDrop;
+use lock_runtime::{Key, OnDrop};
 use tests::managers::patient;
 use tests::measure::Table;
 use tests::server::RedisServer;
@@ -54,7 +54,7 @@ async fn measure(may_queue: bool, wait: Duration, is_reader: bool) -> [f64; 2] {
     let waiter = connect(server.url_with("waiter", "password")).await;
     let mut held = Vec::new();
     for call in 0..CALLS {
-        let request = holder.lock(format!("{call}:{}", call % KEYS), TTL);
+        let request = holder.lock(Key::verbatim(format!("{call}:{}", call % KEYS)), TTL);
         let request = if is_reader { request.shared() } else { request };
         let guard = request.acquire(OnDrop::Release).await;
         held.push(guard.expect("the key is free"));
@@ -67,7 +67,7 @@ async fn measure(may_queue: bool, wait: Duration, is_reader: bool) -> [f64; 2] {
     let calls = (0..CALLS).map(|call| {
         let keys = (0..KEYS).map(|key| format!("{call}:{key}"));
         waiter
-            .lock_all(keys, TTL)
+            .lock_all(keys.into_iter().map(Key::verbatim), TTL)
             .wait(wait)
             .acquire(OnDrop::Release)
     });

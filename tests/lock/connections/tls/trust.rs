@@ -1,7 +1,7 @@
 //! Which server certificates are accepted: the use of the system's root certificates, and host name
 //! checks for servers that Sentinel or Cluster announces by IP address.
 
-use lock_runtime::{LockManager, LockManagerBuilder, OnDrop};
+use lock_runtime::{Key, LockManager, LockManagerBuilder, OnDrop};
 use tests::process::{ONE_TEST_PASSED, Process, is_alone};
 use tests::temp_dir;
 
@@ -10,7 +10,7 @@ use super::*;
 pub(super) async fn lock_and_release(locks: &LockManager, key: &str) {
     assert_eq!(
         locks
-            .lock(key, TTL)
+            .lock(Key::verbatim(key), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap()

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockManager, LockRequest, OnDrop};
+use lock_runtime::{Key, LockManager, LockRequest, OnDrop};
 use tests::managers::patient;
 use tests::proxy::Flow;
 use tests::quorum::{QuorumSet, url_through};
@@ -27,7 +27,7 @@ fn single(locks: &LockManager, _order: String) -> LockRequest {
 /// The key that all processes need is not the first one.
 fn cart(locks: &LockManager, order: String) -> LockRequest {
     locks
-        .lock_all([order, "stock:1".to_owned()], LONGEST)
+        .lock_all([order, "stock:1".to_owned()].map(Key::verbatim), LONGEST)
         .wait(LONGEST)
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, OnLost, ReleaseOutcome};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, OnLost, ReleaseOutcome};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
@@ -39,19 +39,24 @@ fn operation(
     let (locks, busy, free) = (locks.clone(), busy.to_owned(), format!("{busy}:free"));
     let kind = random.below(12);
     Box::pin(async move {
-        let waiting = |key: &str| locks.lock(key, TTL).wait(TTL);
+        let waiting = |key: &str| locks.lock(Key::verbatim(key), TTL).wait(TTL);
         let body = async {
             yield_now().await;
             Ok::<_, LockError>(())
         };
         match kind {
-            0 => drop(locks.lock(free, TTL).acquire(OnDrop::Release).await),
+            0 => drop(
+                locks
+                    .lock(Key::verbatim(free), TTL)
+                    .acquire(OnDrop::Release)
+                    .await,
+            ),
             1 => drop(waiting(&free).run(body).await),
             2 => drop(waiting(&free).on_lost(OnLost::Cancel).run(body).await),
             3 | 4 => drop(waiting(&busy).acquire(OnDrop::Release).await),
             5 => drop(
                 locks
-                    .lock_all([free, busy], TTL)
+                    .lock_all([free, busy].map(Key::verbatim), TTL)
                     .wait(TTL)
                     .acquire(OnDrop::Release)
                     .await,
@@ -152,7 +157,7 @@ impl Process {
             waiter.await.unwrap().expect(name).release().await;
         };
         let renewed_lease = async {
-            let lock = locks.lock(format!("{name}:renewed"), RENEWED_TTL);
+            let lock = locks.lock(Key::verbatim(format!("{name}:renewed")), RENEWED_TTL);
             let guard = lock
                 .wait(PATIENCE)
                 .renew()
@@ -181,7 +186,11 @@ impl Process {
 async fn acquire_eventually(locks: &LockManager, key: &str) -> LockGuard {
     let mut guard = None;
     eventually(format!("{key} is acquired"), PATIENCE, async || {
-        guard = locks.lock(key, TTL).acquire(OnDrop::Release).await.ok();
+        guard = locks
+            .lock(Key::verbatim(key), TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .ok();
         guard.is_some()
     })
     .await;

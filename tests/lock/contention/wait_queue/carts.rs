@@ -2,7 +2,7 @@
 //! (guarantee 10).
 
 use futures_util::FutureExt as _;
-use lock_runtime::LockRequest;
+use lock_runtime::{Key, LockRequest};
 use tests::poll::poll_once;
 use tokio::task::JoinSet;
 use tokio::time::advance;
@@ -39,7 +39,7 @@ impl Shop {
 
     fn cart(&self, order: &str, other_products: &[&str]) -> LockRequest {
         let keys = [&[order, PRODUCT], other_products].concat();
-        self.all.locks[0].lock_all(keys, TTL)
+        self.all.locks[0].lock_all(keys.iter().map(Key::verbatim), TTL)
     }
 
     fn call(&mut self, name: &'static str, request: LockRequest) {

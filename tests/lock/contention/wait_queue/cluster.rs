@@ -1,6 +1,6 @@
 //! The wait queue in a Cluster, where every node forwards the messages published on other nodes.
 
-use lock_runtime::OnDrop;
+use lock_runtime::{Key, OnDrop};
 use tests::clients::Connection;
 use tests::cluster::{ClusterSet, Proxies, slot_of};
 use tests::proxy::Command;
@@ -46,7 +46,7 @@ async fn waiter_claims_its_reservation_with_one_request() {
     // holder has received the notification about the waiter. Changing the lock itself would make
     // the waiter retry.
     release(
-        one.lock(format!("{{{KEY}}}"), TTL)
+        one.lock(Key::verbatim(format!("{{{KEY}}}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap(),
@@ -230,7 +230,7 @@ async fn is_broadcast(
     // Make a round trip on the holder's connection, so that the holder has received the
     // notification that the other process is waiting.
     release(
-        one.lock(format!("{{{KEY}}}"), TTL)
+        one.lock(Key::verbatim(format!("{{{KEY}}}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap(),
@@ -273,11 +273,15 @@ async fn key_with_a_line_break_is_handed_off_without_a_shard_channel() {
     let node = cluster.owner_of(KEY).await;
     // Both keys are in one slot, so their subscriptions would be sent in this order.
     for key in [TWO_LINES, "plain"].map(|name| format!("{{{KEY}}}:{name}")) {
-        let held = one.lock(&*key, TTL).acquire(OnDrop::Release).await.unwrap();
+        let held = one
+            .lock(Key::verbatim(&*key), TTL)
+            .acquire(OnDrop::Release)
+            .await
+            .unwrap();
         let queue = format!("queue:{}", held.key());
         let (guard, ()) = tokio::join!(
             other
-                .lock(&*key, TTL)
+                .lock(Key::verbatim(&*key), TTL)
                 .wait(PATIENCE)
                 .acquire(OnDrop::Release),
             async {

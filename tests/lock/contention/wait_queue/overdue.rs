@@ -6,7 +6,7 @@
 mod leaving;
 mod topologies;
 
-use lock_runtime::{LockRequest, redis_lock};
+use lock_runtime::{Key, LockRequest, redis_lock};
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn cart(locks: &LockManager) -> LockRequest {
 }
 
 fn reader(locks: &LockManager, key: &str) -> LockRequest {
-    locks.lock(key, TTL).shared()
+    locks.lock(Key::verbatim(key), TTL).shared()
 }
 
 async fn hold(request: LockRequest) -> LockGuard {
@@ -111,7 +111,7 @@ async fn only_a_writer_with_at_most_32_keys_queues() {
     let _reading = hold(reader(&two.locks[0], A)).await;
     let with_keys = |count: usize| {
         let others = (1..count).map(|index| format!("{B}{index}"));
-        two.locks[1].lock_all(others.chain([A.into()]), TTL)
+        two.locks[1].lock_all(others.chain([A.into()]).map(Key::verbatim), TTL)
     };
     let monitor = Monitor::attach(&two.server);
     for request in [with_keys(33), with_keys(2).permits(1)] {
@@ -173,7 +173,7 @@ async fn one_of_many_overdue_calls_queues_behind_readers_only_once_they_change()
     for group in ["{shop}c", "{shop}d"] {
         let reading = hold(reader(&two.locks[0], group)).await;
         let keys = (1..32).map(|index| format!("{group}{index}"));
-        let request = two.locks[1].lock_all(keys.chain([group.into()]), TTL);
+        let request = two.locks[1].lock_all(keys.chain([group.into()]).map(Key::verbatim), TTL);
         let call = tokio::spawn(request.wait(PATIENCE * 6).acquire(OnDrop::Release));
         until_queued(&two.server, group, 32).await;
         many.push((reading, call));

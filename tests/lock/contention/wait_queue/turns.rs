@@ -6,7 +6,7 @@
 
 mod interruptions;
 
-use lock_runtime::LockRequest;
+use lock_runtime::{Key, LockRequest};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::advance;
 
@@ -43,9 +43,10 @@ impl Path {
         match self {
             Self::HandOff | Self::DroppedGuard => locks.lock("order:1", TTL),
             Self::Fenced => locks.lock("order:1", TTL).fenced(),
-            Self::Cart | Self::DroppedCart => {
-                locks.lock_all(["order:1".to_owned(), format!("stock:{caller}")], TTL)
-            }
+            Self::Cart | Self::DroppedCart => locks.lock_all(
+                ["order:1".to_owned(), format!("stock:{caller}")].map(Key::verbatim),
+                TTL,
+            ),
         }
     }
 

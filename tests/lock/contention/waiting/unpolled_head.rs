@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::monitor::Monitor;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -301,7 +301,7 @@ async fn unpolled_first_waiter_does_not_delay_the_next() {
 async fn unpolled_multi_key_caller_blocks_no_key() {
     let locks = LockManager::in_memory();
     let both = || locks.lock_all(["order:1", "order:2"], TTL).wait(WAIT);
-    let one = |key: &str| locks.lock(key, TTL).wait(WAIT);
+    let one = |key: &str| locks.lock(Key::verbatim(key), TTL).wait(WAIT);
     let held = one("order:2").acquire(OnDrop::Release).await.unwrap();
     let mut parked: Head = Box::pin(both().acquire(OnDrop::Release));
     assert!(poll(&mut parked).is_pending());
@@ -349,7 +349,7 @@ async fn unpolled_multi_key_caller_blocks_no_key() {
 #[tokio::test(start_paused = true)]
 async fn multi_key_waiter_lets_the_holder_of_one_key_acquire_the_other() {
     let locks = LockManager::in_memory();
-    let one = |key: &str| locks.lock(key, TTL).wait(WAIT);
+    let one = |key: &str| locks.lock(Key::verbatim(key), TTL).wait(WAIT);
     for held in [one("order:2"), one("order:2").shared()] {
         let held = held.acquire(OnDrop::Release).await.unwrap();
         let both = tokio::spawn(

@@ -1,6 +1,6 @@
 //! Every key of a lock counts in Redis, whether it is the first, a middle or the last one.
 
-use lock_runtime::{LockErrorKind, LockRequest, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockErrorKind, LockRequest, OnDrop, ReleaseOutcome};
 use tests::monitor::{Executed, Monitor};
 use tests::process::ran_in_separate_process;
 use tests::{PATIENCE, events, eventually};
@@ -86,7 +86,7 @@ async fn release_logs_the_next_holder_of_any_key() {
     for key in KEYS {
         let names = KEYS.map(|name| format!("{key}:{name}"));
         let guard = locks
-            .lock_all(&names, TTL)
+            .lock_all(names.iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -143,7 +143,7 @@ async fn invalid_key_is_rejected_in_any_position() {
     for invalid in KEYS {
         let keys = KEYS.map(|key| key.repeat(if key == invalid { 2_000 } else { 1 }));
         let error = locks
-            .lock_all(keys, TTL)
+            .lock_all(keys.into_iter().map(Key::verbatim), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap_err();

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop};
+use lock_runtime::{Key, LockManager, OnDrop};
 use tests::managers::behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Flow, Proxy};
@@ -23,8 +23,13 @@ async fn calls_do_not_time_out_if_replies_arrive_while_the_runtime_is_blocked() 
     drop(proxy.take_commands());
     // Makes the replies arrive while the thread is blocked.
     proxy.replies(Flow::Delay(BLOCKED / 16));
-    let acquire_order =
-        |n: u32| Box::pin(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release));
+    let acquire_order = |n: u32| {
+        Box::pin(
+            locks
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
+                .acquire(OnDrop::Release),
+        )
+    };
     let mut calls: Vec<_> = (0..5).map(acquire_order).collect();
     for call in &mut calls {
         assert!(poll_once(call.as_mut()).is_pending());

@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, redis};
+use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, redis};
 use tests::managers::{behind_a_proxy, patient, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::poll_once;
@@ -91,7 +91,11 @@ async fn cleanup_on_a_user_supplied_connection_costs_one_command() {
     let locks = patient().build_on(connection);
     proxy.replies(Flow::Delay(Duration::from_millis(20)));
     for n in 0..ATTEMPTS {
-        let mut call = pin!(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release));
+        let mut call = pin!(
+            locks
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
+                .acquire(OnDrop::Release)
+        );
         assert!(poll_once(call.as_mut()).is_pending());
     }
     // Each request was passed to the connection before its call was dropped.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockError, LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::{behind_a_proxy, patient};
 use tests::monitor::Monitor;
 use tests::process::one_at_a_time;
@@ -72,8 +72,13 @@ async fn concurrent_calls_share_one_spare_connection() {
     lock_and_release(&locks).await;
     proxy.black_hole_existing();
     let before = proxy.accepted();
-    let calls =
-        (0..64).map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)));
+    let calls = (0..64).map(|n| {
+        tokio::spawn(
+            locks
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
+                .acquire(OnDrop::Release),
+        )
+    });
     for call in calls.collect::<Vec<_>>() {
         let guard = call.await.unwrap().expect("the server is healthy");
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -148,8 +153,13 @@ async fn heavy_load_opens_at_most_one_spare_connection_per_second() {
     lock_and_release(&locks).await;
     let before = proxy.accepted();
     let began = Instant::now();
-    let calls = (0..5_000)
-        .map(|n| tokio::spawn(locks.lock(format!("n:{n}"), TTL).acquire(OnDrop::Release)));
+    let calls = (0..5_000).map(|n| {
+        tokio::spawn(
+            locks
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
+                .acquire(OnDrop::Release),
+        )
+    });
     let mut held = Vec::new();
     for call in calls.collect::<Vec<_>>() {
         // Some calls may time out on a busy machine.

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome,
+    Key, LockError, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome,
     StoreErrorKind, redis_lock,
 };
 use tests::managers::patient;
@@ -115,7 +115,7 @@ async fn concurrent_acquisitions_are_retried_on_the_new_primary() {
         tokio::spawn(
             endpoint
                 .locks
-                .lock(format!("n:{n}"), TTL)
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
                 .acquire(OnDrop::Release),
         )
     });
@@ -317,7 +317,7 @@ async fn address_that_leads_to_a_replica_causes_few_reconnects() {
             tokio::spawn(
                 endpoint
                     .locks
-                    .lock(format!("n:{n}"), TTL)
+                    .lock(Key::verbatim(format!("n:{n}")), TTL)
                     .acquire(OnDrop::Release),
             )
         });

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, AsyncConnectionConfig};
-use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::managers::patient;
 use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
@@ -72,7 +72,7 @@ async fn no_call_fails_once_a_slow_server_has_recovered_from_a_stall() {
         sleep(TIMEOUT * n / CALLS_PER_TIMEOUT).await;
         let library = async {
             let guard = locks
-                .lock(format!("n:{n}"), TTL)
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
                 .acquire(OnDrop::Release)
                 .await;
             guard.is_ok()
@@ -106,7 +106,7 @@ async fn release_during_a_write_pause_is_reported_as_released() {
         let locks = connect(&server.url()).await;
         guards.push(
             locks
-                .lock(format!("n:{n}"), TTL)
+                .lock(Key::verbatim(format!("n:{n}")), TTL)
                 .acquire(OnDrop::Release)
                 .await
                 .unwrap(),
@@ -156,7 +156,7 @@ async fn first_call_on_a_new_runtime_succeeds_on_a_distant_server() {
     proxy.replies(Flow::Delay(TIMEOUT * 7 / 20));
     let calls = (0..6).map(|n| {
         let plain = plain.clone();
-        let request = locks.lock(format!("n:{n}"), TTL);
+        let request = locks.lock(Key::verbatim(format!("n:{n}")), TTL);
         tokio::task::spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             let key = format!("plain:{n}");

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::pin::pin;
 
-use lock_runtime::{LockGuard, LockManager, LockRequest, OnDrop};
+use lock_runtime::{Key, LockGuard, LockManager, LockRequest, OnDrop};
 use tests::cluster::ClusterSet;
 use tests::managers::patient;
 use tests::poll::poll_once;
@@ -213,9 +213,11 @@ impl Scene<'_> {
 
     /// Returns a request for the key, in the mode of the case. Of several keys, it is the middle one.
     pub(super) fn request(&self) -> LockRequest {
-        let one = self.locks.lock(&self.key, TTL);
+        let one = self.locks.lock(Key::verbatim(&self.key), TTL);
         let keys = ["a", "b", "c"].map(|name| self.key.replace('b', name));
-        let several = self.locks.lock_all(keys, TTL);
+        let several = self
+            .locks
+            .lock_all(keys.into_iter().map(Key::verbatim), TTL);
         match self.mode {
             Mode::Plain => one,
             Mode::Fenced => one.fenced(),

@@ -3,7 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use lock_runtime::{LockErrorKind, LockGuard, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{
+    Key, LockErrorKind, LockGuard, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind,
+};
 use tests::cluster::{ClusterSet, key_in};
 use tests::history::History;
 use tests::process::one_at_a_time;
@@ -93,13 +95,13 @@ async fn unreplicated_grant_is_lost_in_a_node_crash() {
     dead.call::<()>(&["CLIENT", "KILL", "TYPE", "replica"])
         .await;
     let first = unacknowledged
-        .lock(&key, TTL * 2)
+        .lock(Key::verbatim(&key), TTL * 2)
         .acquire(OnDrop::Release)
         .await
         .unwrap();
     let inside = enter(&first);
     let error = acknowledged
-        .lock(&other, TTL * 2)
+        .lock(Key::verbatim(&other), TTL * 2)
         .acquire(OnDrop::Release)
         .await
         .unwrap_err();
@@ -113,7 +115,7 @@ async fn unreplicated_grant_is_lost_in_a_node_crash() {
     cluster.promoted(replica).await;
     let other = connect_patient(&cluster).await;
     let second = other
-        .lock(&key, TTL * 2)
+        .lock(Key::verbatim(&key), TTL * 2)
         .acquire(OnDrop::Release)
         .await
         .expect("the replica never received the first grant");
@@ -132,7 +134,7 @@ async fn release_is_replayed_on_the_promoted_replica() {
     let replica = cluster.replica_of(dead);
     // The ttl is far longer than the test waits, so the key cannot simply expire.
     let guard = locks
-        .lock(key_in("a:", &(0..=5_000)), TTL * 100)
+        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL * 100)
         .acquire(OnDrop::Release)
         .await
         .unwrap();
@@ -163,7 +165,7 @@ async fn release_replay_retries_until_the_primary_accepts_writes() {
     let dead = &cluster.nodes()[0];
     let replica = cluster.replica_of(dead);
     let guard = locks
-        .lock(key_in("a:", &(0..=5_000)), TTL * 100)
+        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL * 100)
         .acquire(OnDrop::Release)
         .await
         .unwrap();
@@ -210,7 +212,7 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
     let on_dead_node = key_in("a:", &(0..=5_000));
     let on_live_node = key_in("b:", &(11_000..=16_000));
     let renewed = patient
-        .lock(key_in("r:", &(0..=5_000)), TTL)
+        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
         .renew()
         .acquire(OnDrop::Release)
         .await
@@ -221,14 +223,14 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
     .await;
     dead.kill().await;
     let error = locks
-        .lock(&on_dead_node, TTL)
+        .lock(Key::verbatim(&on_dead_node), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), LockErrorKind::Unavailable, "{error}");
     for _ in 0..20 {
         let other = patient
-            .lock(&on_live_node, TTL)
+            .lock(Key::verbatim(&on_live_node), TTL)
             .acquire(OnDrop::Release)
             .await
             .expect("this key is on a live node");
@@ -239,7 +241,7 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
         "the dead node's slots are served again",
         PATIENCE,
         async || match locks
-            .lock(&on_dead_node, TTL)
+            .lock(Key::verbatim(&on_dead_node), TTL)
             .acquire(OnDrop::Release)
             .await
         {

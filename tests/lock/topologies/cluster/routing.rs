@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{KeyFault, LockErrorKind, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, KeyFault, LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
@@ -19,7 +19,7 @@ async fn keys_are_routed_to_their_slot_owner() {
     let monitors: Vec<_> = cluster.nodes().iter().map(Monitor::attach).collect();
     for n in 0..60 {
         let guard = locks
-            .lock(format!("order:{n}"), TTL)
+            .lock(Key::verbatim(format!("order:{n}")), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, key_in, slot_of};
 use tests::history::History;
 use tests::{PATIENCE, eventually};
@@ -131,7 +131,7 @@ async fn lease_is_renewed_in_a_migrating_slot() {
     let ttl = Duration::from_secs(9);
     let held = connect_patient(&cluster)
         .await
-        .lock(key_in("r:", &(0..=5_000)), ttl)
+        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), ttl)
         .renew()
         .acquire(OnDrop::Release)
         .await

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of};
 use tests::monitor::Monitor;
 use tests::proxy::Proxy;
@@ -26,7 +26,7 @@ impl SleepingWaiter {
         let proxies = cluster.proxies();
         let guard = connect_patient(&cluster)
             .await
-            .lock(key_in("w:", &(0..=5_000)), TTL)
+            .lock(Key::verbatim(key_in("w:", &(0..=5_000))), TTL)
             .acquire(OnDrop::Release)
             .await
             .unwrap();
@@ -41,7 +41,7 @@ impl SleepingWaiter {
         let key = guard.key().trim_start_matches("lock:").to_owned();
         let waiting = async move {
             waiter
-                .lock(key, TTL * 2)
+                .lock(Key::verbatim(key), TTL * 2)
                 .wait(TTL * 2)
                 .acquire(OnDrop::Release)
                 .await

@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockErrorKind::{Busy, Lost};
-use lock_runtime::{Lease, LockError, LockGuard, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, Lease, LockError, LockGuard, OnDrop, ReleaseOutcome};
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault};
@@ -110,7 +110,7 @@ pub(super) async fn waited(scene: &Scene<'_>) {
     let url = url_of(scheme, scene.servers.iter().map(RedisServer::port));
     let other_process = patient().connect(&url).await.unwrap();
     let holder = other_process
-        .lock_all(&scene.names, PREVIOUS_TTL)
+        .lock_all(scene.names.iter().map(Key::verbatim), PREVIOUS_TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap();
@@ -153,7 +153,9 @@ pub(super) async fn after_local_holder(scene: &Scene<'_>) {
         names.push(format!("{}:other", names[0]));
     }
     let frozen = FrozenClock::new();
-    let mut holder = scene.locks.lock_all(&names, PREVIOUS_TTL);
+    let mut holder = scene
+        .locks
+        .lock_all(names.iter().map(Key::verbatim), PREVIOUS_TTL);
     if scene.kind == Kind::Fenced && scene.link != Link::Resp3 && names.len() == 1 {
         holder = holder.fenced();
     }
@@ -282,7 +284,9 @@ async fn acquire(scene: &Scene<'_>) {
 }
 
 async fn previous_holder(scene: &Scene<'_>) -> Acquired {
-    let mut request = scene.locks.lock_all(&scene.names, PREVIOUS_TTL);
+    let mut request = scene
+        .locks
+        .lock_all(scene.names.iter().map(Key::verbatim), PREVIOUS_TTL);
     if scene.kind == Kind::Fenced {
         request = request.fenced();
     }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{Lease, LockError, LockErrorKind, LockManager, LockRequest};
+use lock_runtime::{Key, Lease, LockError, LockErrorKind, LockManager, LockRequest};
 use tests::managers::{patient, patient_connection};
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::url_through;
@@ -93,7 +93,10 @@ impl<'a> Scene<'a> {
 
     /// Returns the request of the caller under test.
     pub(super) fn caller(&self, ttl: Duration) -> LockRequest {
-        let request = self.locks.lock_all(&self.names, ttl).tag("caller");
+        let request = self
+            .locks
+            .lock_all(self.names.iter().map(Key::verbatim), ttl)
+            .tag("caller");
         match self.kind {
             Kind::Plain | Kind::MultiKey => request,
             Kind::Fenced => request.fenced(),
