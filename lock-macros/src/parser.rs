@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use proc_macro2::{Group, Span, TokenStream, TokenTree};
+use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
@@ -143,22 +143,16 @@ fn has_placeholder(tokens: TokenStream) -> bool {
             name.starts_with(|c: char| c.is_alphabetic() || c == '_') && !name.contains(['{', '}'])
         }),
         TokenTree::Group(group) => {
-            !accepts_placeholders(&tokens[..at], group) && has_placeholder(group.stream())
+            !accepts_placeholders(&tokens[..at]) && has_placeholder(group.stream())
         }
         _ => false,
     })
 }
 
-/// Returns `true` for the `arguments` of a macro that may be `lock_key!` under any name, and for the
-/// literal in `Key::verbatim("..")`, which is meant as text.
-fn accepts_placeholders(before: &[TokenTree], arguments: &Group) -> bool {
-    if let Some(name) = macro_name(before) {
-        return !["concat", "format", "format_args"]
-            .iter()
-            .any(|known| name == known);
-    }
-    matches!(before.last(), Some(TokenTree::Ident(name)) if name == "verbatim")
-        && syn::parse2::<LitStr>(arguments.stream()).is_ok()
+/// Returns `true` if `tokens` end in a macro that may be `lock_key!` under any name.
+fn accepts_placeholders(tokens: &[TokenTree]) -> bool {
+    const OTHERS: [&str; 3] = ["concat", "format", "format_args"];
+    macro_name(tokens).is_some_and(|name| !OTHERS.iter().any(|other| name == other))
 }
 
 /// Returns `true` if `input` starts with text such as `order:<id>`, which is not an expression.

@@ -41,7 +41,7 @@ trait Accounts {
 impl Accounts for Client {
     #[redis_lock(key = "account:<id>", ttl = "30s")]
     async fn add(&self, id: u64, transaction: &Transaction<'_>) -> Outcome {
-        Ok(format!("{transaction:?}"))
+        Ok(format!("{id} {transaction:?}"))
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) fn for_all<S: Strategy>(
         failure_persistence: None,
         ..ProptestConfig::default()
     });
-    let outcome = runner.run(values, |value| runtime.block_on(test(&locks, value)));
+    let outcome = runner.run(values, move |value| runtime.block_on(test(&locks, value)));
     outcome.unwrap();
 }
 
@@ -235,12 +235,14 @@ fn body_can_name_a_parameter_only_in_the_macro() {
 
 #[tokio::test]
 async fn constant_with_a_placeholder_is_an_invalid_key() {
+    const TEXT: &str = "wallet:<id>";
+
     #[redis_lock(key = name, ttl = TTL, manager = locks, lease = lease)]
     async fn constant(locks: &LockManager, name: &'static str) -> Locked {
         Ok(lease.keys().map(str::to_owned).collect())
     }
 
-    #[redis_lock(key = Key::verbatim("wallet:<id>"), ttl = TTL, manager = locks, lease = lease)]
+    #[redis_lock(key = Key::verbatim(TEXT), ttl = TTL, manager = locks, lease = lease)]
     async fn on_purpose(locks: &LockManager) -> Locked {
         Ok(lease.keys().map(str::to_owned).collect())
     }
@@ -347,4 +349,37 @@ async fn inspection_accepts_whatever_dereferences_to_text() {
     );
     let task = tokio::spawn(async move { locks.inspect(&text).await });
     assert!(task.await.unwrap().unwrap().is_some());
+}
+
+/// Guarantee 6: a parameter that the key uses is dropped before the release.
+#[tokio::test]
+async fn parameter_of_a_key_expression_is_dropped_under_the_lock() {
+    struct Ticket<'a>(&'a LockManager, &'a std::cell::Cell<usize>);
+
+    impl std::fmt::Display for Ticket<'_> {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("ticket")
+        }
+    }
+
+    impl Drop for Ticket<'_> {
+        fn drop(&mut self) {
+            self.1.set(self.1.get() + self.0.snapshot().held.len());
+        }
+    }
+
+    #[redis_lock(key = Key::verbatim(&ticket), ttl = TTL)]
+    async fn verbatim(ticket: Ticket<'_>) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[redis_lock(key = lock_key!("<ticket>"), ttl = TTL)]
+    async fn template(ticket: Ticket<'_>) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    let (locks, held) = (LockManager::in_memory(), std::cell::Cell::new(0));
+    locks.scope(verbatim(Ticket(&locks, &held))).await.unwrap();
+    locks.scope(template(Ticket(&locks, &held))).await.unwrap();
+    assert_eq!(held.get(), 2);
 }

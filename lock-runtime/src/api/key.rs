@@ -14,6 +14,9 @@ use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
 /// Any name could be a variable here, so `{name}`, `{0}`, `#name` and `$name` are always compile
 /// errors. Quote such text to keep it, as in `lock_key!("<'{jobs}'>:leader")`.
 ///
+/// `#[async_trait]` renames `self`, but not inside a string. If the compiler reports a moved `self`
+/// there, write `let id = &self.id;` first, and then `<id>`.
+///
 /// If a value is invalid, such as an empty string, the call that uses the key fails with
 /// [`InvalidKey`](crate::LockErrorKind::InvalidKey).
 ///
@@ -122,6 +125,7 @@ pub fn built_key(builder: KeyBuilder) -> Key {
     message = "`{Self}` is not a lock key",
     label = "expected a `Key`, a `&Key` or a `&'static str`",
     note = "for a key that is already deployed, write `Key::verbatim(&value)`, which keeps its text",
+    note = "if you passed your own type to `lock` or `lock_all`, write `Key::verbatim(String::from(value))` instead, because its `Display` text may differ",
     note = "for a new key, write a template, as in `lock_key!(\"order:<id>\")`",
     note = "replacing `format!` with `lock_key!` changes the keys whose values need percent-encoding, and forgets their retained work: first stop all processes that lock them, and let that retention end"
 )]

@@ -32,6 +32,7 @@ pub struct TypeOf<T>(Infallible, PhantomData<fn() -> T>);
 /// None. The caller passes the error and the parameter to [`infer_type`]. Borrowing the parameter on
 /// a path that continues would make the future keep another copy of it.
 #[inline]
+#[must_use = "the error selects the branch that infers the type"]
 pub fn is_borrowed_transaction<T>() -> Result<bool, TypeOf<T>> {
     Ok(is_borrowed_transaction_type::<T>())
 }

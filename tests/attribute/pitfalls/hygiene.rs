@@ -373,7 +373,7 @@ mod pitfall_41_methods_of_every_type {
         Ok(id)
     }
 
-    #[redis_lock(key = "o:<id>:<sku:?>", for sku in &skus, key = lock_runtime::Key::verbatim(&id), ttl = "30s", lease = lock)]
+    #[redis_lock(key = "o:<id>:<sku:?>", for sku in &skus, key = lock_runtime::Key::verbatim(id), ttl = "30s", lease = lock)]
     async fn several(id: u64, skus: Vec<u64>) -> Outcome<usize> {
         id.push();
         Ok(lock.keys().count())

@@ -182,7 +182,7 @@ struct Caller {
 impl Caller {
     fn request(&self, plan: &Plan) -> LockRequest {
         let request = match &plan.key_names()[..] {
-            [key] => self.locks.lock(Key::verbatim(&key), TTL),
+            [key] => self.locks.lock(Key::verbatim(key), TTL),
             keys => self.locks.lock_all(keys.iter().map(Key::verbatim), TTL),
         };
         match plan.mode {

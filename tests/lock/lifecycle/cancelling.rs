@@ -156,7 +156,7 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
         assert!(
             drop_after(
                 locks
-                    .lock_all(all(keys).into_iter().map(Key::verbatim), TTL)
+                    .lock_all(all(keys).map(Key::verbatim), TTL)
                     .acquire(OnDrop::Release),
                 1
             )
@@ -166,7 +166,7 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
     }
     drop(proxy.take_commands());
     locks
-        .lock_all(all(keys).into_iter().map(Key::verbatim), TTL)
+        .lock_all(all(keys).map(Key::verbatim), TTL)
         .acquire(OnDrop::Release)
         .await
         .unwrap()

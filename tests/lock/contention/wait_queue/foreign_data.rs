@@ -51,6 +51,10 @@ async fn wait_in_every_way(server: &RedisServer, blocker: Mode, mode: Mode) {
     assert_eq!(held.release().await, ReleaseOutcome::NotHeld);
 
     let held = hold(blocker(&holder)).await;
+    #[expect(
+        clippy::async_yields_async,
+        reason = "the caller awaits the task later"
+    )]
     let spawn_until_in_flight = async |locks: &LockManager| {
         let is_queue_script = |command: &Command| command.is_script_on(JOBS);
         proxy.take_commands();
@@ -194,6 +198,6 @@ async fn long_list_is_not_read_whole() {
     }
     let mut reads = monitor.settled().await;
     reads.retain(|command| command.is("LRANGE") && command.args[1] == JOBS);
-    assert!(!reads.is_empty());
+    assert_ne!(reads.len(), 0);
     assert!(reads.iter().all(|read| read.args[2..] != ["0", "-1"]));
 }

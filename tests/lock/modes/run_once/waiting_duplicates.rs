@@ -142,7 +142,7 @@ async fn call_that_arrives_after_the_retention_runs() {
     // This caller has seen the retained key, and is not polled again.
     let mut other = pin!(locks.lock("a", TTL).wait(2 * TTL).run(succeed()));
     assert!(tokio::time::timeout(TTL / 2, other.as_mut()).await.is_err());
-    tokio::time::sleep(TTL / 2 - Duration::from_millis(1)).await;
+    tokio::time::sleep((TTL / 2).saturating_sub(Duration::from_millis(1))).await;
     assert!(poll_once(other.as_mut()).is_pending());
     tokio::time::sleep(Duration::from_millis(2)).await;
     once().run(succeed()).await.unwrap();
