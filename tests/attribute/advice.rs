@@ -5,10 +5,13 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
-use lock_runtime::{Key, LockError, LockManager, lock_key, redis_lock};
+use axum::response::{IntoResponse, Response};
+use lock_runtime::axum::{FromProblem, refuse};
+use lock_runtime::{Key, LockError, LockErrorKind, LockManager, lock_key, redis_lock};
+use serde_json::Value;
 use tests::calls::{run, run_while_held};
 
 type Outcome<T = ()> = Result<T, LockError>;
@@ -61,6 +64,62 @@ fn annotated_axum_handlers_return_409_if_the_lock_is_held() {
         run_while_held("o", opaque()).into_response().status(),
         StatusCode::CONFLICT
     );
+}
+
+#[test]
+fn refuse_returns_each_type_for_which_it_is_suggested() {
+    fn status<R: FromProblem + IntoResponse>() -> StatusCode {
+        let error = LockError::builder(LockErrorKind::Busy).build();
+        refuse::<R>(error).into_response().status()
+    }
+
+    let statuses = [
+        status::<StatusCode>(),
+        status::<(StatusCode, String)>(),
+        status::<Response>(),
+        status::<Result<(), StatusCode>>(),
+        status::<Result<(), (StatusCode, String)>>(),
+        status::<Result<(), Response>>(),
+    ];
+    assert_eq!(statuses, [StatusCode::CONFLICT; 6]);
+}
+
+#[test]
+fn axum_handler_with_a_json_error_returns_409_if_the_lock_is_held() {
+    #[redis_lock(key = "o", ttl = "30s", or_else = |error| Err((lock_runtime::axum::refuse(error), Json(serde_json::json!({ "error": "lock not acquired" })))))]
+    async fn pay() -> Result<&'static str, (StatusCode, Json<Value>)> {
+        Ok("paid")
+    }
+
+    assert_eq!(run(pay()).unwrap(), "paid");
+    let (status, Json(body)) = run_while_held("o", pay()).unwrap_err();
+    assert_eq!(status, StatusCode::CONFLICT);
+    assert_eq!(body["error"], "lock not acquired");
+}
+
+/// The documentation of `FromLockError` gives this advice.
+#[test]
+fn error_stack_reports_contain_the_lock_error() {
+    use error_stack::Report;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("the order was not synced")]
+    struct SyncError;
+
+    #[redis_lock(key = "o", ttl = "30s")]
+    async fn direct() -> Result<(), Report<LockError>> {
+        Ok(())
+    }
+
+    #[redis_lock(key = "o", ttl = "30s", or_else = |error| Err(Report::new(error).change_context(SyncError)))]
+    async fn converted() -> Result<(), Report<SyncError>> {
+        Ok(())
+    }
+
+    let report = run_while_held("o", direct()).unwrap_err();
+    assert!(report.current_context().is_busy());
+    let report = run_while_held("o", converted()).unwrap_err();
+    assert!(report.downcast_ref().is_some_and(LockError::is_busy));
 }
 
 #[test]

@@ -13,6 +13,11 @@ use crate::types::error::LockError;
 /// Use it as `or_else` when the handler's error type is neither [`LockError`] nor a type that you
 /// can convert it into.
 ///
+/// [`FromProblem`] lists the types that it can return. For a status with any other body, such as
+/// `(StatusCode, Json<Value>)`, let it return only the status:
+/// `or_else = |error| Err((refuse(error), Json(json!({ "error": "lock not acquired" }))))`. Only a
+/// `Response` has the `Retry-After` header.
+///
 /// # Examples
 ///
 /// ```
@@ -35,6 +40,9 @@ pub fn refuse<R: FromProblem>(error: impl Into<Problem>) -> R {
 /// `Result` whose error is one of these.
 #[diagnostic::on_unimplemented(
     message = "`lock_runtime::axum::refuse` cannot return `{Self}`",
+    note = "it can return `StatusCode`, `(StatusCode, String)` or `Response`, alone or as the error of a `Result`",
+    note = "for `Result<_, (StatusCode, Json<Value>)>`, supply the body yourself: \
+            `or_else = |error| Err((lock_runtime::axum::refuse(error), Json(serde_json::json!({{ \"error\": \"lock not acquired\" }}))))`",
     note = "for your own error type, implement `From<LockError>` and remove `or_else`",
     note = "instead of `impl IntoResponse`, return `Result<impl IntoResponse, LockError>` and remove `or_else`"
 )]
@@ -55,6 +63,9 @@ impl FromProblem for StatusCode {
     }
 }
 
+// Without this attribute, the compiler reports the unmet `From` bound instead of the advice on
+// `FromProblem`.
+#[diagnostic::do_not_recommend]
 impl<B: From<&'static str>> FromProblem for (StatusCode, B) {
     fn from_problem(problem: Problem) -> Self {
         (status(&problem), problem.sentence().into())
