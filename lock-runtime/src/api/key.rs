@@ -11,14 +11,40 @@ use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
 /// the same template names the same lock in both. As in `format!`, a placeholder can name anything
 /// in scope, and only borrows it.
 ///
-/// Any name could be a variable here, so `{name}`, `{0}`, `#name` and `$name` are always compile
-/// errors. Quote such text to keep it, as in `lock_key!("<'{jobs}'>:leader")`.
-///
 /// `#[async_trait]` renames `self`, but not inside a string. If the compiler reports a moved `self`
 /// there, write `let id = &self.id;` first, and then `<id>`.
 ///
-/// If a value is invalid, such as an empty string, the call that uses the key fails with
-/// [`InvalidKey`](crate::LockErrorKind::InvalidKey).
+/// # Rejected templates
+///
+/// These are compile errors, here and in the attribute. To keep text that only looks like a
+/// placeholder, quote it, as in `lock_key!("<'{jobs}'>:leader")`.
+///
+/// - Unknown names, unbalanced braces and `%s`.
+/// - A braced name in upper case, such as `{REGION}`, and Spring's `${app.region}` and
+///   `#{@settings.region}`.
+/// - A placeholder with more than 1,024 bytes of source text or 16 levels of nesting.
+///
+/// Any name could be a variable here, so `{name}`, `{0}`, `#name` and `$name` are always compile
+/// errors too, and so is the `{{` of `format!`. The attribute rejects `{id}`, `#id` and `$id` if `id` is a parameter. A template
+/// without any placeholder gives all calls one lock, so the attribute also rejects one that seems
+/// to have a placeholder, as `"order:{order}"` does, or `"order:id"` beside a parameter `id`.
+///
+/// # Rejected values
+///
+/// A call that uses the key fails with [`InvalidKey`](crate::LockErrorKind::InvalidKey), without
+/// contacting Redis, if:
+///
+/// - a value is empty or blank, even when padded with a fill character;
+/// - a placeholder is a `serde_json::Value` and `null`, as a missing field is;
+/// - `<x:?>` prints `[redacted`, in either case, or `{ .. }` outside a quoted string, as the
+///   secrets of `secrecy`, `oauth2`, `redact` and `zeroize` do, even beside an id;
+/// - `<x:?>` formats a `None`, even behind a reference, `Box` or `Arc`;
+/// - `<x:?>` formats a `HashMap` or `HashSet`, whose order is unstable (one in a field is not
+///   detected);
+/// - the key exceeds [`MAX_KEY_BYTES`] without the prefix, or [repeats the default
+///   prefix](crate::manual::operating#repeated_prefix).
+///
+/// Values that print shortened, or with any other mask, are not detected, and share a key.
 ///
 /// # Examples
 ///
