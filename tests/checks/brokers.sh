@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the manual's queue recipe on Redis with RabbitMQ, NATS JetStream and librdkafka's mock Kafka cluster. The services are
-# copied from the manual into a project outside the workspace, so that nothing else builds the brokers' clients.
+# copied from the README and the manual into a project outside the workspace, so that nothing else builds the brokers' clients.
 #
 # Usage: tests/checks/brokers.sh [TEST_ARGUMENT...], such as kafka or --show-output
 # Requires redis-server, make, a C++ compiler, Python, micromamba and access to the registry. Installs RabbitMQ from
@@ -83,9 +83,10 @@ axum = "0.8"
 lapin = { version = "4", default-features = false, features = ["tokio"] }
 lock-runtime = { path = "$root/lock-runtime", features = ["axum"] }
 rdkafka = { version = "0.40", default-features = false, features = ["tokio"] }
+thiserror = "2"
 tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "time"] }
 tracing-subscriber = "0.3"
-$(grep -E '^(anyhow|futures-util) = ' "$manual/recipes.md")
+$(grep -E '^(anyhow|futures-util|tokio-util) = ' "$manual/recipes.md")
 
 [dev-dependencies]
 tests = { path = "$root/tests", default-features = false }
@@ -116,13 +117,13 @@ write_service() {
     {
         echo 'mod client; mod shop; use {consumer::consume, leader::run_node};'
         echo 'mod consumer { use crate::shop::{Message, Queue, ship};'
-        code_block 'fn consume' "$manual/recipes.md"
+        code_block 'fn consume' "$manual/consumers.md"
         echo '} mod leader { use crate::shop::Node;'
-        code_block 'fn run_node' "$manual/recipes.md"
+        code_block 'fn run_node' "$manual/consumers.md"
         echo '}'
-        code_block 'axum::serve' "$manual/crate.md" | sed '/axum::serve/,$d'
+        code_block 'axum::serve' README.md | sed '/axum::serve/,$d'
         echo "let node = shop::Node; $subscribe"
-        code_block 'axum::serve' "$manual/recipes.md"
+        code_block 'axum::serve' "$manual/consumers.md"
         echo '}'
     } >"$folder/main.rs"
     edit "$1/main.rs" 's/^async fn consume/pub &/; s/^async fn run_node/pub &/'

@@ -14,7 +14,7 @@ source .ci/common.sh
 
 # block_with TEXT: prints the code block of the manual that contains this text.
 block_with() {
-    code_block "$1" lock-runtime/docs/{errors,web-services}.md
+    code_block "$1" lock-runtime/docs/{errors,frameworks,web-services}.md
 }
 
 # write_manifest SOURCE: writes the project's manifest, with the dependencies and features from standard input.

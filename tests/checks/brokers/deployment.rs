@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::broker::Broker;
 
-/// The manual's 35 s, plus the longest sleep in `redeliver_later`.
+/// Covers the last message, the longest sleep in `redeliver_later` and the leader's step of 1 s.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(40);
 
 /// Polls slowly, because all tests share the machine. The timeout allows for several redeliveries.

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Shared};
 use lock_runtime::LockManager;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 /// A counter in a database, which executes a write even if its client has left.
 #[derive(Default)]
@@ -40,48 +39,43 @@ impl Node {
     }
 }
 
-type Stop = Shared<BoxFuture<'static, ()>>;
-
-fn stop_signal() -> (oneshot::Sender<()>, Stop) {
-    let (sender, receiver) = oneshot::channel();
-    (sender, receiver.map(drop).boxed().shared())
-}
-
 /// Stops both nodes in turn, each during its first step. Returns the number of lost updates.
-async fn lost_updates(run_node: impl AsyncFn(&Node, Stop)) -> u32 {
+async fn lost_updates(run_node: impl AsyncFn(Arc<Node>, CancellationToken)) -> u32 {
     let (server, database) = (RedisServer::start().await, Arc::<Database>::default());
-    let [old, new] = [(); 2].map(|()| Node {
-        database: Arc::clone(&database),
-        gate: Arc::new(Semaphore::new(0)),
+    let [old, new] = [(); 2].map(|()| {
+        Arc::new(Node {
+            database: Arc::clone(&database),
+            gate: Arc::new(Semaphore::new(0)),
+        })
     });
-    let [(stop_old, old_stopped), (stop_new, new_stopped)] = [(); 2].map(|()| stop_signal());
+    let [stop_old, stop_new] = [(); 2].map(|()| CancellationToken::new());
     // Shorter than the time for which a key that is not released would stay.
     let within = Duration::from_secs(6);
     let has_read = async |count| {
         let is_reached = async || database.reads.load(SeqCst) == count;
         eventually("a leader begins a step", within, is_reached).await;
     };
-    let process = async |node: &Node, stop: Stop| {
+    let process = async |node: Arc<Node>, stop: CancellationToken| {
         let locks = patient().connect(&server.url()).await.unwrap();
         locks.scope(run_node(node, stop)).await;
         locks.shutdown(PATIENCE).await.unwrap();
     };
     let successor = async {
         has_read(1).await;
-        process(&new, new_stopped).await;
+        process(new.clone(), stop_new.clone()).await;
     };
     let deploy = async {
         let is_queued = async || server.exists("queue:{lock:leader}").await;
         eventually("the successor waits", PATIENCE, is_queued).await;
-        drop(stop_old);
+        stop_old.cancel();
         // A leader that releases its lock now does so long before this.
         clock::timeout(within / 6, has_read(2)).await;
         old.gate.add_permits(1);
         has_read(2).await;
-        drop(stop_new);
+        stop_new.cancel();
         new.gate.add_permits(1);
     };
-    tokio::join!(process(&old, old_stopped), successor, deploy);
+    tokio::join!(process(old.clone(), stop_old.clone()), successor, deploy);
     let is_written = async || database.writes.load(SeqCst) == 2;
     eventually("both writes land", PATIENCE, is_written).await;
     assert!(!server.exists("lock:leader").await);
@@ -105,15 +99,20 @@ mod recipe {
         let hour = Duration::from_hours(1);
         locks.faults().unwrap().give_to("leader", "another", hour);
         let node = Node {
-            database: super::Arc::default(),
+            database: Arc::default(),
             gate: super::Semaphore::new(0).into(),
         };
-        let stop = sleep(hour / 4).shared();
+        let stop = CancellationToken::new();
+        let signal = async {
+            sleep(hour / 4).await;
+            stop.cancel();
+        };
         let stopped = timeout(
             hour / 4 + Duration::from_millis(1),
-            locks.scope(run_node(&node, stop)),
+            locks.scope(run_node(Arc::new(node), stop.clone())),
         );
-        stopped.await.unwrap();
+        let (stopped, ()) = tokio::join!(stopped, signal);
+        stopped.unwrap();
     }
 }
 

@@ -11,7 +11,7 @@ use super::harness::{
     Event, Reply, Verdict, Work, assert_slow_work_runs_once, exceptions, ledger, prepare,
     under_outer_lock, work,
 };
-use super::{ORDERS, RECIPES, assert_documented};
+use super::{CONSUMERS, ORDERS, RECIPES, assert_documented};
 
 /// Under these events there is no second caller to take over, so the first gets an error.
 const WITHOUT_A_SUCCESSOR: [(Event, Verdict); 3] = [
@@ -198,45 +198,42 @@ mod leader {
     #[test]
     fn one_leader_finishes_the_step_under_every_event() {
         let found = exceptions(Work::Restartable, async |_| {
-            let node = Node::default();
-            node.until_idle(run_node(&node, pending())).await
+            let node = Arc::<Node>::default();
+            node.until_idle(run_node(node.clone(), CancellationToken::new()))
+                .await
         });
         assert_eq!(found, []);
-        assert_documented(RECIPES, include_str!("../recipes/leader.rs"));
+        assert_documented(CONSUMERS, include_str!("../recipes/leader.rs"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn step_outlasts_the_ttl() {
         assert_slow_work_runs_once(25, async |_| {
-            let node = Node::default();
-            node.until_idle(run_node(&node, pending())).await
+            let node = Arc::<Node>::default();
+            node.until_idle(run_node(node.clone(), CancellationToken::new()))
+                .await
         })
         .await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn candidate_waits_without_an_error() {
-        let (locks, node, hour) = (
-            LockManager::in_memory(),
-            Node::default(),
-            Duration::from_hours(1),
-        );
+        let (locks, hour) = (LockManager::in_memory(), Duration::from_hours(1));
         locks
             .faults()
             .unwrap()
             .give_to("leader", "another", hour * 2);
-        let leads = AtomicBool::new(false);
-        let call = lead(&node, &leads, pending::<()>());
+        let call = lead(Arc::default(), CancellationToken::new());
         assert!(timeout(hour, locks.scope(call)).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn node_pauses_after_a_failure() {
-        let (folder, locks, node) = (tests::temp_dir(), LockManager::in_memory(), Node::default());
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
         prepare(folder.path(), Error);
         timeout(
             Duration::from_millis(100),
-            locks.scope(run_node(&node, pending())),
+            locks.scope(run_node(Arc::default(), CancellationToken::new())),
         )
         .await
         .unwrap_err();
@@ -245,10 +242,11 @@ mod leader {
 
     #[tokio::test(start_paused = true)]
     async fn node_leads_again_after_a_panic() {
-        let (folder, locks, node) = (tests::temp_dir(), LockManager::in_memory(), Node::default());
+        let (folder, locks) = (tests::temp_dir(), LockManager::in_memory());
         prepare(folder.path(), Panic);
+        let node = Arc::<Node>::default();
         let reply = node
-            .until_idle(locks.scope(run_node(&node, pending())))
+            .until_idle(locks.scope(run_node(node.clone(), CancellationToken::new())))
             .await;
         assert_eq!((reply, ledger().count("called")), (Reply::Done, 2));
     }

@@ -1,5 +1,6 @@
 use lock_runtime::redis_lock;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
+use tokio_util::sync::CancellationToken;
 
 #[redis_lock(key = "leader", ttl = "10s", renew, wait = Duration::MAX, on_cancel = release)]
 async fn lead(node: &Node) -> anyhow::Result<()> {
@@ -8,9 +9,9 @@ async fn lead(node: &Node) -> anyhow::Result<()> {
     }
 }
 
-async fn run_node(node: &Node, stop: impl Future<Output = ()>) {
+async fn run_node(node: Arc<Node>, stop: CancellationToken) {
     tokio::select! {
-        _ = lead(node) => {}
-        () = stop => {}
+        _ = lead(&node) => {}
+        () = stop.cancelled() => {}
     }
 }
