@@ -20,10 +20,12 @@ pub(crate) struct ConnectionArgs {
     /// redis+quorum://. `run` requires it, and the other commands default to 127.0.0.1:6379
     #[arg(long, env = "REDIS_URL", hide_env_values = true, global = true)]
     url: Option<String>,
-    /// Key prefix that the service's lock manager uses
+    /// Key prefix that the service's lock manager uses, including its colon
     #[arg(long, global = true, default_value = DEFAULT_PREFIX)]
     prefix: String,
     /// Time limit for opening a connection [default: 1s]
+    ///
+    /// Use 3s for a job that must not miss its run, so that one lost packet does not fail it.
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse_timeout)]
     connect_timeout: Option<Duration>,
     /// Time limit for each Redis command [default: 500ms]
