@@ -3,6 +3,10 @@
 //! An ACL or `rename-command` can deny `EVALSHA`, `EVAL` or both. `EVAL` is enough, and so is
 //! `EVALSHA` with `SCRIPT LOAD`. Otherwise, commands that only a script can undo fail before they
 //! are sent.
+//!
+//! Behind twemproxy, which does not forward `SCRIPT LOAD`, only `EVAL` is enough. If the server
+//! denies `EVAL` but accepts `EVALSHA`, that goes undetected: locks are granted, their releases
+//! fail, and each key stays until it expires.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

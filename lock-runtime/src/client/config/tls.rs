@@ -51,7 +51,7 @@ pub struct Tls {
 impl Tls {
     /// Creates settings that trust the system's CA certificates and send no client certificate.
     /// With rustls, `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's certificates, and
-    /// some builds [also trust Mozilla's roots](crate::manual::deployment#trusted-roots).
+    /// some builds [also trust Mozilla's roots](crate::manual::tls#trusted-roots).
     #[must_use]
     pub fn new() -> Self {
         Self::default()
