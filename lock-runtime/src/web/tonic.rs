@@ -8,7 +8,7 @@ use crate::types::error::LockError;
 use crate::types::error::category::ErrorCategory;
 
 /// Converts a lock error into the gRPC status of tonic 0.14. The manual has a conversion for
-/// [older versions](crate::manual::web_services#tonic-012-and-013).
+/// [older versions](crate::manual::frameworks#tonic-012-and-013).
 ///
 /// | Error | Status |
 /// |---|---|
