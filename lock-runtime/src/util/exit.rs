@@ -6,10 +6,16 @@
 //!
 //! On Unix, a thread also waits for the work that it has started when it ends. So whoever joins it
 //! finds its keys free, as the next `#[tokio::test]` expects. That alone is not enough, because a
-//! process can exit without ending its threads.
+//! process does not wait for it on Windows, on musl's main thread or on a thread that is never joined.
 //!
-//! The exit also waits for the events that the reporting thread has yet to log. After a lost lease,
-//! it waits only briefly, because the program may be exiting to stop the work of that lease.
+//! Each wait lasts until at most 500 ms after the latest release or cleanup began, and includes their
+//! events. If Redis is unresponsive, threads that end one after another can each wait that long, and so
+//! can the process after them. So does a thread that leaves the reply to a current-thread runtime that
+//! it no longer drives, such as a static or thread-local one. Awaiting the release there avoids that.
+//!
+//! The exit also waits for other events that the reporting thread has yet to log, but for at most
+//! 50 ms. After a lost lease, that limit applies to all events, because the program may be exiting to
+//! stop the work of that lease.
 //!
 //! The handler must not panic, which would abort the process. It must not take a lock either, which
 //! a thread of the parent may have held during a fork. So it only polls atomics.

@@ -12,6 +12,9 @@
 //!   a few percent of its time.
 //! - Redis notifies waiters in a fixed order, so a notified waiter yields for a random time.
 //! - A waiter with a longer round trip misses these yields, so it also polls ([`polling`](super::polling)).
+//!
+//! Outside a turn, a multi-key call without an entry yields even where there is a server queue, because
+//! a multi-key call that cannot queue, such as a reader, has no other chance.
 
 use std::time::Duration;
 

@@ -11,6 +11,10 @@
 //! That alone can fill the server's queue until a proxy times out again, so that new calls fail and
 //! leave more cleanups. So behind a proxy that has timed out, the permit of a retry that succeeds
 //! slowly returns only after a pause.
+//!
+//! Slowness is measured against the server's fastest reply ever, so that distance alone causes no
+//! pause. A shard still causes one if it is much farther away than another shard of the proxy, or than
+//! before a failover.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

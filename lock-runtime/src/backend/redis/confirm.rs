@@ -5,6 +5,15 @@
 //! with a separate request, which the proxy treats like any other caller's request for that key.
 //!
 //! The lease still starts with the acquire request, so the confirmation is part of it.
+//! Its requests are therefore sent together, even if the connection is behind.
+//!
+//! | Result | Effect |
+//! |---|---|
+//! | Every key has the token | The grant stands. On a quorum, only a server with such a grant has a vote, also in renewals, checks and the release. |
+//! | A key lacks it, and the release finds all keys | `InvalidKey`, because the release takes the route of the grant |
+//! | A key lacks it, and the release misses one too | `Unavailable`, because the key was lost. If a quorum has a majority anyway, it does not restore the keys on this server. |
+//! | On a quorum, the grant arrives after the release has begun, or after a repair has missed a key | The keys are not checked. The grant gives the server no vote, and is released with the lock. |
+//! | An error, a timeout or a cancellation | The grant remains in doubt. A waiter's retry takes it over, or the cleanup undoes it on the grant's connection. After an error reply, that cleanup is throttled. |
 
 use std::sync::Arc;
 use std::time::Duration;

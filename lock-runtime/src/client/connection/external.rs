@@ -8,6 +8,9 @@
 //!   command must be idempotent.
 //! - It may lead to a Cluster, where all keys of a pipeline must share a slot. After the first
 //!   `CROSSSLOT` error, each hash tag gets a pipeline of its own.
+//!
+//! A request runs in its caller's task. A task for each request would free the connection of a call
+//! that is not polled, but would lose the task-locals that select a pool.
 
 use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;

@@ -3,6 +3,13 @@
 //! Behind them, `HELLO` can describe a Cluster node, and one hung server blocks `SCRIPT LOAD` or a
 //! script without keys. So the handshake omits these commands. Each proxy is recognized by a reply
 //! that it sends itself, and any other peer gets the whole handshake.
+//!
+//! Behind Envoy, Predixy and Codis, the handshake also omits the role check, and `INFO` and `SCAN` get
+//! a separate connection, so that a hung server does not hold back the replies to locks.
+//! So `list` and the check for unsafe settings each open a connection, with its own connect timeout. On
+//! a quorum, `connect` opens one more, to identify each server.
+//!
+//! twemproxy gets the same short handshake, and neither `INFO` nor `SCAN`.
 
 use redis::{RedisResult, Value};
 use tokio::time::Instant;

@@ -2,6 +2,10 @@
 //!
 //! Unlike `tokio::sync::Mutex`, the permit is never handed to a waiter, which may no longer be
 //! polled. Its end wakes all waiters, and one of them takes it while it is polled.
+//!
+//! Waking them together has two costs. 1,000 callers that retry without a pause make several times as
+//! many attempts as under a mutex, although one such caller alone makes far more with either design.
+//! And all send on the next connection, so more fail if every connection closes after a few replies.
 
 use std::sync::Arc;
 

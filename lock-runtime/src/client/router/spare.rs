@@ -9,6 +9,11 @@
 //! connection opening at a time, and the attempts become rarer as the silence lasts. An attempt
 //! stays open until the next one is due, so that a stalled server can still reply to it. With
 //! constant intervals, the handshakes keep an overloaded server from recovering.
+//!
+//! Behind a proxy, a spare connection need not prove that it reaches Redis, because a slow server and
+//! a hung one look alike until the proxy's timeout. A probe with a random key fails calls beside a hung
+//! shard, and misses a slow one. A probe with the oldest pending key saves some leases, but lets a hung
+//! shard block healthy calls for twice as long. Delaying a second replacement still fails slow calls.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
