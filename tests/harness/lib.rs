@@ -83,7 +83,6 @@ mod manual {
         Readme: "README.md",
         RuntimeReadme: "lock-runtime/README.md",
         Crate: "lock-runtime/docs/crate.md",
-        Deployment: "lock-runtime/docs/deployment.md",
         Errors: "lock-runtime/docs/errors.md",
         Leases: "lock-runtime/docs/leases.md",
         Migrating: "lock-runtime/docs/migrating.md",
@@ -91,6 +90,7 @@ mod manual {
         Recipes: "lock-runtime/docs/recipes.md",
         RedisLock: "lock-runtime/docs/redis_lock.md",
         Testing: "lock-runtime/docs/testing.md",
+        Tls: "lock-runtime/docs/tls.md",
         WebServices: "lock-runtime/docs/web-services.md",
     }
 }

@@ -238,21 +238,8 @@ fn alert_rules_use_existing_metrics_and_runbook_links() {
                 .unwrap_or_else(|| panic!("{rule:?} has no {name}"))
         };
         assert!(text("summary").len() > 10);
-        let link = text("runbook");
-        let (path, anchor) = link
-            .split_once('#')
-            .map_or((link, None), |(path, at)| (path, Some(at)));
-        let page = fs::read_to_string(workspace().join(path))
-            .unwrap_or_else(|error| panic!("{link}: {error}"));
-        // Skip an anchor that is a template for the `outcome` label. The test
-        // `every_warning_has_a_troubleshooting_entry` checks those headings.
-        if let Some(anchor) = anchor.filter(|anchor| !anchor.starts_with("{{")) {
-            let heading = format!("# {}\n", anchor.replace('-', " "));
-            assert!(
-                page.to_lowercase().contains(&heading),
-                "the anchor of {link} does not exist"
-            );
-        }
+        // `references_to_the_manual_in_other_files_resolve` checks the page and its anchor.
+        assert!(text("runbook").starts_with("lock-runtime/docs/"));
     }
 }
 
@@ -332,13 +319,13 @@ fn manual_lists_every_outcome_in_the_code() {
 
 #[test]
 fn every_warning_has_a_troubleshooting_entry() {
-    let (_, runbook) = OPERATING.split_once("\n## Warnings\n").expect("a section");
-    let entries: BTreeSet<_> = runbook
-        .lines()
-        .filter_map(|line| line.strip_prefix("### "))
-        .collect();
+    for row in table("## Warnings") {
+        // The alert rules link to these anchors.
+        let name = quoted(row[0]).next().expect("an outcome");
+        assert_eq!(row[0], format!("<a id=\"{name}\"></a>`{name}`"));
+    }
     assert_eq!(
-        entries,
+        logged("## Warnings"),
         warnings(),
         "left: troubleshooting entries, right: documented warnings"
     );

@@ -13,6 +13,7 @@ use tests::process::{ONE_TEST_PASSED, Process};
 use tests::server::RedisServer;
 use tests::{PATIENCE, TempDir, eventually, temp_dir};
 
+mod guide;
 mod service;
 mod two_instances;
 
@@ -102,7 +103,8 @@ fn links(page: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the anchors that GitHub and rustdoc generate for a page's headings.
+/// Returns the anchors that GitHub and rustdoc generate for a page's headings, and those of its
+/// `<a id>` elements.
 fn anchors(page: &str) -> BTreeSet<String> {
     let prose = prose(page);
     let headings = prose.lines().filter(|line| line.starts_with('#'));
@@ -119,18 +121,32 @@ fn anchors(page: &str) -> BTreeSet<String> {
         })
         .collect()
     };
+    let explicit = words_after(&prose, "<a id=\"");
     headings
         .map(|line| anchor(line.trim_start_matches('#').trim()))
+        .chain(explicit.into_iter().map(str::to_owned))
         .collect()
+}
+
+/// Returns whether a file exists and has this anchor, which may be empty.
+fn resolves(file: &Path, anchor: &str) -> bool {
+    workspace().join(file).exists() && (anchor.is_empty() || anchors(&read(file)).contains(anchor))
+}
+
+fn first_word(text: &str) -> &str {
+    let in_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    text.split(|c| !in_word(c)).next().unwrap_or_default()
 }
 
 /// Returns the word after each occurrence of `prefix`.
 fn words_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
-    let in_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-    text.split(prefix)
-        .skip(1)
-        .filter_map(|rest| rest.split(|c| !in_word(c)).next())
-        .collect()
+    text.split(prefix).skip(1).map(first_word).collect()
+}
+
+/// Like [`words_after`], but also returns the text that follows each word.
+fn references_after<'a>(text: &'a str, prefix: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let parts = text.split(prefix).skip(1);
+    parts.map(|rest| rest.split_at(first_word(rest).len()))
 }
 
 #[test]
@@ -147,14 +163,44 @@ fn links_and_anchors_resolve() {
             } else {
                 path.with_file_name(target)
             };
-            if !workspace().join(&file).exists()
-                || !(anchor.is_empty() || anchors(&read(file)).contains(anchor))
-            {
+            if !resolves(&file, anchor) {
                 broken.push(format!("{}: {link}", path.display()));
             }
         }
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+/// Covers messages, comments, rustdoc links, alert rules and the dashboard. An anchor that is a
+/// template for the `outcome` label counts as none, and `monitoring.rs` checks its values.
+#[test]
+fn references_to_the_manual_in_other_files_resolve() {
+    let extensions = ["json", "lua", "py", "rs", "sh", "stderr", "toml", "yml"];
+    let sources = ["examples", "lock-macros", "lock-runtime", "tests"]
+        .iter()
+        .flat_map(|folder| folders_below(Path::new(folder)))
+        .flat_map(|folder| extensions.map(|extension| files(&folder, extension)))
+        .flatten();
+    let mut broken = vec![];
+    for path in sources {
+        let text = read(&path);
+        let mut references: Vec<_> = references_after(&text, &format!("{MANUAL}/"))
+            .filter(|(_, rest)| rest.starts_with(".md"))
+            .map(|(page, rest)| (page.to_owned(), &rest[".md".len()..]))
+            .collect();
+        if path.starts_with("lock-runtime") {
+            let modules = references_after(&text, "crate::manual::");
+            references.extend(modules.map(|(module, rest)| (module.replace('_', "-"), rest)));
+        }
+        for (page, rest) in references {
+            let page = Path::new(MANUAL).join(page + ".md");
+            let anchor = rest.strip_prefix('#').map_or("", first_word);
+            if !resolves(&page, anchor) {
+                broken.push(format!("{}: {}#{anchor}", path.display(), page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "broken references: {broken:#?}");
 }
 
 /// `.ci/long packaged_docs` checks the rendered pages.
@@ -244,7 +290,7 @@ fn postgres_recipe() -> String {
 
 /// Returns the recipes that only `.ci/long frameworks` copies from the manual and runs.
 fn framework_recipes() -> [String; 3] {
-    let page = format!("{MANUAL}/web-services.md");
+    let page = format!("{MANUAL}/frameworks.md");
     ["tonic_0_14::", "use poem::", "use salvo::"].map(|text| block_containing(&page, text))
 }
 
@@ -261,6 +307,7 @@ fn every_rust_example_is_tested() {
         .chain([postgres_recipe()])
         .chain(framework_recipes())
         .chain(two_instances::examples())
+        .chain(guide::examples())
         .collect();
     for (path, text) in pages() {
         // `readmes_have_the_same_code` covers the translation.
@@ -429,10 +476,17 @@ impl ExternalCrate {
 
     /// Starts the built program, and captures both its output and its errors.
     fn spawn(&self) -> Process {
+        Process::spawn_interactive(&mut self.program()).unwrap()
+    }
+
+    /// Returns a command that runs the built program, and adds its errors to its output.
+    fn program(&self) -> Command {
         let program = format!("{}/debug/{}", Self::TARGET, self.name);
         // Standard error is written in pieces, which the output could split. `grep` joins them.
         let script = r#"exec "$0" 2> >(grep --line-buffered '')"#;
-        Process::spawn_interactive(Command::new("bash").args(["-c", script, &program])).unwrap()
+        let mut bash = Command::new("bash");
+        bash.args(["-c", script, &program]);
+        bash
     }
 
     fn command(&self, command: &str) -> Command {

@@ -26,6 +26,7 @@ mod spawned_tasks;
 mod stalls;
 mod transaction_attribute;
 
+const CONSUMERS: &str = include_str!("../../lock-runtime/docs/consumers.md");
 const ERRORS: &str = include_str!("../../lock-runtime/docs/errors.md");
 const ORDERS: &str = include_str!("../../lock-runtime/docs/orders.md");
 const RECIPES: &str = include_str!("../../lock-runtime/docs/recipes.md");

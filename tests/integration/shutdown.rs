@@ -15,7 +15,7 @@ use tests::{PATIENCE, eventually};
 
 const TTL: Duration = Duration::from_mins(1);
 
-// The files in `shutdown/` are the examples of the manual's `web-services.md`.
+// The files in `shutdown/` are the examples of the manual's `frameworks.md`.
 include!("shutdown/signal.rs");
 
 /// Asserts that the lock of a process that has exited still holds `token`, blocks other processes,

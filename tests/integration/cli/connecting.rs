@@ -40,7 +40,7 @@ async fn read_only_acl_user_can_use_the_ls_and_show_subcommands() {
     {
         return;
     }
-    let page = include_str!("../../../lock-runtime/docs/cli.md");
+    let page = include_str!("../../../lock-runtime/docs/redis-acl.md");
     let documented = page
         .lines()
         .find_map(|line| line.strip_prefix("ACL SETUSER viewer on >password "));

@@ -52,7 +52,7 @@ const START_OF_MAIN: &str = "
 
 /// Returns the lines that run the consumer and the leader beside the server.
 pub(super) fn end_of_main() -> String {
-    block_containing(&format!("{MANUAL}/recipes.md"), "axum::serve")
+    block_containing(&format!("{MANUAL}/consumers.md"), "axum::serve")
 }
 
 /// Returns the error type that derives `Serialize`. Only this service builds that macro.
@@ -62,7 +62,16 @@ pub(super) fn serializable_error() -> String {
 
 /// Returns the source of a module for each recipe. Only the visibility of its items changes.
 fn recipe_modules() -> String {
-    let pages = ["errors", "orders", "recipes", "redis_lock", "web-services"];
+    let pages = [
+        "consumers",
+        "errors",
+        "frameworks",
+        "orders",
+        "proxies",
+        "recipes",
+        "redis_lock",
+        "web-services",
+    ];
     let pages = pages.map(|page| read(format!("{MANUAL}/{page}.md")));
     let elsewhere = [
         &[end_of_main(), postgres_recipe()][..],

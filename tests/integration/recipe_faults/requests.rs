@@ -62,9 +62,7 @@ mod handler {
         let found = exceptions(Work::Irreversible, async |locks| send(routes(locks)).await);
         assert_eq!(found, PAYMENT_EXCEPTIONS);
         let readme = include_str!("../../../README.md");
-        for page in [readme, include_str!("../../../lock-runtime/docs/crate.md")] {
-            assert_documented(page, include_str!("../recipes/handler.rs"));
-        }
+        assert_documented(readme, include_str!("../recipes/handler.rs"));
     }
 
     #[tokio::test(start_paused = true)]

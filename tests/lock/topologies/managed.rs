@@ -1,7 +1,7 @@
 //! Locks on managed Redis services and Redis-compatible servers. Each test emulates a service by
 //! disabling, on a local server, the features that the service documents as unsupported.
 //!
-//! `lock-runtime/docs/deployment.md` describes the services that these tests emulate.
+//! `lock-runtime/docs/proxies.md` describes the services that these tests emulate.
 
 use std::time::Duration;
 
