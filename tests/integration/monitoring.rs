@@ -18,6 +18,7 @@ use crate::layers::code;
 const OPERATING: &str = include_str!("../../lock-runtime/docs/operating.md");
 const RULES: &str = include_str!("../../lock-runtime/monitoring/prometheus-rules.yml");
 const DASHBOARD: &str = include_str!("../../lock-runtime/monitoring/grafana-dashboard.json");
+const DEBUG_EVENTS: &str = "| `outcome` | DEBUG event |";
 const WITH_AN_ALERT: &str = "### Warnings that raise an alert";
 const WITHOUT_AN_ALERT: &str = "### Warnings without an alert";
 
@@ -98,17 +99,17 @@ fn quoted(cell: &str) -> impl Iterator<Item = &str> {
     cell.split('`').skip(1).step_by(2)
 }
 
-/// Returns the rows of the first table after a heading.
+/// Returns the rows of the first table after a heading, or of the table with this header row.
 fn table(heading: &str) -> Vec<Vec<&'static str>> {
     let (_, section) = OPERATING
         .split_once(&format!("\n{heading}\n"))
         .expect("a section");
     let lines = section
         .lines()
-        .skip_while(|line| !line.starts_with('|'))
+        .skip_while(|line| !line.starts_with("|-"))
         .take_while(|line| line.starts_with('|'));
     lines
-        .skip(2)
+        .skip(1)
         .map(|line| line.trim_matches('|').split(" | ").map(str::trim).collect())
         .collect()
 }
@@ -314,7 +315,7 @@ fn manual_lists_every_outcome_in_the_code() {
     let is_word = |text: &&str| text.bytes().all(|c| c.is_ascii_lowercase() || c == b'_');
     let literals = text.split('"').skip(1).step_by(2).filter(is_word);
     let in_code: BTreeSet<_> = literals.filter(|it| !OTHER_WORDS.contains(it)).collect();
-    assert_eq!(in_code, &logged("## Events") | &warnings());
+    assert_eq!(in_code, &logged(DEBUG_EVENTS) | &warnings());
 }
 
 #[test]

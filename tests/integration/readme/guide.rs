@@ -189,7 +189,10 @@ fn event() -> String {
 }
 
 async fn duplicates_change_nothing(program: &ExternalCrate) {
-    let (shop, instances) = Shop::open(program, RedisServer::start().await).await;
+    let command = block_containing(GUIDE, "redis-server ");
+    let settings: Vec<_> = command.split_whitespace().skip(1).collect();
+    let redis = RedisServer::start_with(&settings).await;
+    let (shop, instances) = Shop::open(program, redis).await;
     let to_both = async |path: &str, json: &str| {
         join_all(instances.iter().map(|it| it.post_with_retries(path, json))).await
     };
@@ -257,12 +260,9 @@ async fn abandoned_payment_finishes_after_sigterm(program: &ExternalCrate) {
     assert!(second.charges().is_empty());
 }
 
-/// Redis has the guide's settings, so the killed instance's key also survives a crash.
+/// Redis has the guide's persistence, so the killed instance's key also survives a crash.
 async fn retry_completes_a_killed_payment(program: &ExternalCrate) {
-    let command = block_containing(GUIDE, "redis-server ");
-    let settings: Vec<_> = command.split_whitespace().skip(1).collect();
-    let redis = RedisServer::start_with(&settings).await;
-    let (shop, [first, second]) = Shop::open(program, redis).await;
+    let (shop, [first, second]) = Shop::open(program, RedisServer::start_aof().await).await;
     let stall = shop.stall_writes();
     first.abandon_a_payment().await;
     first.process.kill();
