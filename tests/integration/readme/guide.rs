@@ -208,6 +208,16 @@ async fn duplicates_change_nothing(program: &ExternalCrate) {
         assert_eq!(to_both("/transfers", &json).await, [422; 2]);
     }
     assert_eq!(shop.balances(), [64, 136, 100, 500]);
+    // A delayed attempt of the refused transfer arrives when the credit would suffice.
+    assert_eq!(
+        to_both("/transfers", &transfer("g", 2, 3, 1)).await,
+        [200; 2]
+    );
+    assert_eq!(
+        to_both("/transfers", &transfer("e", 3, 1, 101)).await,
+        [422; 2]
+    );
+    assert_eq!(shop.balances(), [64, 135, 101, 500]);
 
     assert_eq!(to_both("/orders/8", r#"["hat"]"#).await, [200; 2]);
     assert_eq!(to_both("/orders/9", r#"["hat", "hat"]"#).await, [422; 2]);
