@@ -49,6 +49,15 @@ pub(super) struct Hold {
 }
 
 impl Hold {
+    fn retained(retention: Duration, now: Instant) -> Self {
+        Self {
+            ttl: retention,
+            expires: now + retention,
+            renewed: None,
+            retained: true,
+        }
+    }
+
     pub(super) fn expires(&self, now: Instant) -> Instant {
         match self.renewed {
             Some((since, policy)) => self
@@ -87,12 +96,7 @@ impl Holders {
             if retention.is_zero() {
                 self.holds.swap_remove(index);
             } else {
-                self.holds[index].1 = Hold {
-                    ttl: retention,
-                    expires: now + retention,
-                    renewed: None,
-                    retained: true,
-                };
+                self.holds[index].1 = Hold::retained(retention, now);
             }
             return None;
         }
@@ -249,6 +253,22 @@ impl Table {
                 .insert(target, now);
         }
         Ok(())
+    }
+
+    /// Stores a plain target's token as retained, unless its key has a holder.
+    pub(super) fn retain_if_free(
+        &mut self,
+        target: &LockTarget,
+        retention: Duration,
+        now: Instant,
+    ) {
+        let holders = self.live.entry(Arc::clone(&target.keys[0])).or_default();
+        holders.expire(now);
+        if holders.holds.is_empty() {
+            holders.exclusive = true;
+            let hold = Hold::retained(retention, now);
+            holders.holds.push((Arc::clone(&target.token), hold));
+        }
     }
 
     pub(super) fn next_fence(&mut self, key: &Arc<str>, expiry: Duration, now: Instant) -> u64 {
