@@ -267,7 +267,7 @@ async fn abandoned_payment_finishes_after_sigterm(program: &ExternalCrate) {
     assert!(shop.is_paid() && !shop.redis.exists("lock:order:7").await);
     assert_eq!(second.post_with_retries("/orders/7/pay", "").await, 200);
     second.stop().await;
-    assert!(second.charges().is_empty());
+    assert_eq!(second.charges(), [""; 0]);
 }
 
 /// Redis has the guide's persistence, so the killed instance's key also survives a crash.

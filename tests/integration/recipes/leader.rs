@@ -7,8 +7,8 @@ use tokio_util::sync::CancellationToken;
 #[redis_lock(key = "leader", ttl = "10s", renew, max_hold = Duration::MAX, wait = Duration::MAX, on_lost = cancel, on_cancel = finish)]
 async fn lead(node: Arc<Node>, stop: CancellationToken) -> anyhow::Result<()> {
     while !stop.is_cancelled() { // only between steps
-        let step = AssertUnwindSafe(node.do_one_step()).catch_unwind();
-        timeout(Duration::from_secs(30), step).await?.map_err(|_| anyhow::anyhow!("a step panicked"))??;
+        let work = AssertUnwindSafe(node.do_one_step()).catch_unwind();
+        timeout(Duration::from_secs(30), work).await?.map_err(|_| anyhow::anyhow!("a step panicked"))??;
     }
     Ok(())
 }
