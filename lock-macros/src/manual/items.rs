@@ -28,7 +28,7 @@ const ITEMS: &[(&str, &str)] = &[
     ("LockGuard", "detach release()"),
     (
         "LockManager",
-        "connect connect_lazy from_env inspect layer() list remove scope shutdown snapshot topology",
+        "connect connect_lazy from_env inspect layer() list lock_all remove scope shutdown snapshot topology",
     ),
     (
         "LockManagerBuilder",
