@@ -334,7 +334,9 @@ class RollingDeployment(unittest.TestCase):
     def test_a_waiter_of_the_previous_release_limits_a_long_turn(self) -> None:
         first, second, third = self.backlog(self.new, "plain", wait=12, waited=4.8)
         first.starts()
-        waiter = self.queue_up(self.old, "plain")
+        # A waiter with slack would leave the turn its full length.
+        waiter = self.old.call("plain", "a", wait=0.99)
+        wait_until(f"the {waiter.name} is queued", lambda: self.entries("a", keys=1) == 1)
         waiter.keeps_waiting(0.15)
         first.finish()
         self.assertEqual(serve([waiter, second, third])[0], 0)
