@@ -16,6 +16,7 @@ mod invalid_calls;
 mod joined_calls;
 mod middleware;
 mod protect;
+mod renewal;
 mod requests;
 mod servers;
 mod shutdown_recipes;
@@ -39,6 +40,8 @@ enum Api {
 #[derive(Default)]
 struct Shop {
     api: Api,
+    /// The ttl of an order's lock.
+    ttl: Duration,
     gateway_replies: watch::Sender<bool>,
     charges: AtomicUsize,
     paid: Mutex<BTreeSet<u64>>,
@@ -47,15 +50,20 @@ struct Shop {
 
 impl Shop {
     fn new(api: Api) -> Arc<Self> {
+        Self::with_ttl(api, TTL)
+    }
+
+    fn with_ttl(api: Api, ttl: Duration) -> Arc<Self> {
         Arc::new(Self {
             api,
+            ttl,
             ..Self::default()
         })
     }
 
     async fn checkout(&self, order_id: u64) -> Result<(), LockError> {
         let locks = LockManager::current().unwrap();
-        let lock = locks.lock(Key::verbatim(format!("order:{order_id}")), TTL);
+        let lock = locks.lock(Key::verbatim(format!("order:{order_id}")), self.ttl);
         let is_new = match self.api {
             Api::Attribute => self.pay(order_id).await?,
             Api::Guard => {
@@ -72,7 +80,7 @@ impl Shop {
         Ok(())
     }
 
-    #[redis_lock(key = "order:<order_id>", ttl = TTL)]
+    #[redis_lock(key = "order:<order_id>", ttl = self.ttl)]
     async fn pay(&self, order_id: u64) -> Result<bool, LockError> {
         self.charge_once(order_id).await
     }

@@ -6,8 +6,8 @@
 mod actix_handlers;
 mod async_trait_methods;
 mod axum_handlers;
+mod error_statuses;
 mod responses;
-mod server_errors;
 pub(crate) mod tonic_service;
 
 use std::fmt::Debug;

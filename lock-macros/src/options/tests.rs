@@ -18,6 +18,7 @@ fn valid_combinations_are_accepted() {
         "key = \"o\", for x in y, ttl = \"30s\", hold_at_least = \"5s\"",
         "key = \"o\", ttl = \"30s\", hold_at_least = \"30s\"",
         "key = \"o\", ttl = \"30s\", renew, hold_at_least = \"5m\"",
+        "key = \"o\", ttl = \"30s\", max_hold = \"1m\", hold_at_least = \"5m\"",
         "key = \"o\", ttl = \"30s\", hold_after_ok = \"50s\"",
         "key = \"o\", ttl = \"30s\", shared, hold_at_least = \"5s\"",
         "key = \"o\", ttl = \"30s\", permits = 3",
@@ -34,7 +35,7 @@ fn valid_combinations_are_accepted() {
 #[test]
 fn conflicting_options_are_rejected() {
     for (options, message) in [
-        ("max_hold = \"10m\"", "add `renew`"),
+        ("max_hold = \"30s\"", "not longer than `ttl`"),
         ("renew, max_hold = \"30s\"", "not longer than `ttl`"),
         ("shared, permits = 3", "remove `shared`"),
         ("fenced", "`fenced` requires `lease`"),
@@ -201,7 +202,6 @@ fn every_usage_example_parses() {
             "key" => ", ttl = \"30s\"",
             "ttl" => ", key = \"o\"",
             "if_empty" => ", for a in b, key = \"o\", ttl = \"30s\"",
-            "max_hold" => ", renew, key = \"o\", ttl = \"30s\"",
             "fenced" => ", lease = lock, key = \"o\", ttl = \"30s\"",
             _ => ", key = \"o\", ttl = \"30s\"",
         };
@@ -225,7 +225,6 @@ fn errors_point_at_their_cause() {
         ("for a in b, for c in d", "for c"),
         ("wait = \"1s\", wait = \"2s\"", "wait = \"2s\""),
         ("hold_at_least = \"31s\"", "\"31s\""),
-        ("max_hold = \"31s\"", "max_hold"),
         ("renew, max_hold = \"29s\"", "\"29s\""),
         ("permits = 0", "0"),
         ("crate = 5", "5"),

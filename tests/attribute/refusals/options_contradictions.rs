@@ -2,11 +2,6 @@
 
 use lock_runtime::{LockError, redis_lock};
 
-#[redis_lock(key = "o:<id>", ttl = "30s", max_hold = "10m")]
-async fn f(id: u64) -> Result<(), LockError> {
-    Ok(())
-}
-
 #[redis_lock(key = "o:<id>", ttl = "30s", shared, permits = 3)]
 async fn g(id: u64) -> Result<(), LockError> {
     Ok(())

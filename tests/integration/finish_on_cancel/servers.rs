@@ -15,7 +15,7 @@ use crate::frameworks::{send, send_until_reset};
 const ORDER: u64 = 7;
 
 #[derive(Clone, Copy, Debug)]
-enum Framework {
+pub(super) enum Framework {
     Axum,
     AxumHttp2,
     Actix,
@@ -23,7 +23,7 @@ enum Framework {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Layer {
+pub(super) enum Layer {
     Plain,
     FinishOnCancel,
     GiveUpAfter(Duration),
@@ -62,7 +62,7 @@ async fn actix_handler(
 }
 
 /// Starts a server, which runs until the test's process exits.
-async fn serve(
+pub(super) async fn serve(
     framework: Framework,
     layer: Layer,
     locks: &LockManager,
@@ -110,14 +110,14 @@ async fn serve(
 }
 
 /// A client. With HTTP/2 it keeps its connection, so dropping a request resets only that stream.
-enum Client {
+pub(super) enum Client {
     Http1(SocketAddr),
     Http2(hyper::client::conn::http2::SendRequest<String>),
     Grpc(tonic::transport::Channel),
 }
 
 impl Client {
-    async fn connect(framework: Framework, address: SocketAddr) -> Self {
+    pub(super) async fn connect(framework: Framework, address: SocketAddr) -> Self {
         match framework {
             Framework::Axum | Framework::Actix => Self::Http1(address),
             Framework::AxumHttp2 => {
@@ -153,7 +153,7 @@ impl Client {
         status == 200
     }
 
-    async fn leave_when_charged(&self, shop: &Shop) {
+    pub(super) async fn leave_when_charged(&self, shop: &Shop) {
         match self {
             Self::Http1(address) => {
                 shop.leave_when_charged(send_until_reset(*address, "/"))

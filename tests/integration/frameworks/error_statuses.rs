@@ -1,10 +1,13 @@
-//! With `hold_after_ok`, a handler that responds with a 5xx status has not done its work, so its
-//! redelivered request runs again.
+//! With `hold_after_ok`, a handler that responds with a 4xx or 5xx status has not done its work, so
+//! its redelivered request runs again.
 
-use actix_web::{HttpResponse, Responder};
+use std::time::Duration;
+
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode as ActixStatus;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use lock_runtime::{LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockManager, OnDrop, redis_lock, skip_done};
 use tests::managers::both;
 
 type Outcome<T> = Result<T, LockError>;
@@ -13,15 +16,16 @@ fn status(code: u16) -> StatusCode {
     StatusCode::from_u16(code).unwrap()
 }
 
-fn actix_status(code: u16) -> actix_web::http::StatusCode {
-    actix_web::http::StatusCode::from_u16(code).unwrap()
+fn actix_status(code: u16) -> ActixStatus {
+    ActixStatus::from_u16(code).unwrap()
 }
 
 /// Asserts for which statuses a second delivery runs the handler again.
-async fn assert_only_5xx_is_repeated<T>(handler: impl AsyncFn(LockManager, u16) -> Outcome<T>) {
+async fn assert_only_errors_are_repeated<T>(handler: impl AsyncFn(LockManager, u16) -> Outcome<T>) {
     let (_server, managers) = both().await;
     for locks in managers {
-        for (code, is_done) in [(200, true), (499, true), (500, false), (502, false)] {
+        for code in [200, 303, 399, 400, 404, 409, 429, 500, 502] {
+            let is_done = code < 400;
             assert!(handler(locks.clone(), code).await.is_ok());
             let again = handler(locks.clone(), code).await.map(drop);
             assert_eq!(
@@ -42,7 +46,7 @@ macro_rules! handlers {
                 let $code = id;
                 Ok($response)
             }
-            assert_only_5xx_is_repeated(handler).await;
+            assert_only_errors_are_repeated(handler).await;
         }
     )*};
 }
@@ -54,33 +58,64 @@ handlers! {
     status_that_overrides_a_response -> (StatusCode, Response) = |code| (status(code), status(503).into_response());
     response -> Response = |code| status(code).into_response();
     response_after_headers -> (HeaderMap, Response) = |code| (HeaderMap::new(), status(code).into_response());
-    opaque_status -> impl IntoResponse = |code| status(code);
-    opaque_tuple -> impl IntoResponse = |code| (status(code), "text");
-    opaque_response -> impl IntoResponse = |code| status(code).into_response();
-    actix_status_alone -> actix_web::http::StatusCode = |code| actix_status(code);
+    actix_status_alone -> ActixStatus = |code| actix_status(code);
     actix_response -> HttpResponse = |code| HttpResponse::new(actix_status(code));
     actix_optional_response -> Option<HttpResponse> = |code| Some(HttpResponse::new(actix_status(code)));
-    actix_status_after_a_body -> impl Responder = |code| ("text", actix_status(code));
-    actix_status_after_a_response -> impl Responder = |code| (HttpResponse::Ok().finish(), actix_status(code));
+    actix_status_after_a_body -> (&'static str, ActixStatus) = |code| ("text", actix_status(code));
+    actix_status_after_a_response -> (HttpResponse, ActixStatus) = |code| (HttpResponse::Ok().finish(), actix_status(code));
 }
 
 #[tokio::test]
 async fn status_of_a_body_that_can_move_to_a_task() {
     #[redis_lock(key = "hook:<code>", ttl = "30s", hold_after_ok = "10m", on_cancel = finish, manager = locks)]
-    async fn handler(locks: LockManager, code: u16) -> Outcome<impl IntoResponse> {
+    async fn handler(locks: LockManager, code: u16) -> Outcome<StatusCode> {
         Ok(status(code))
     }
-    assert_only_5xx_is_repeated(handler).await;
+    assert_only_errors_are_repeated(handler).await;
 }
 
 #[tokio::test]
 async fn status_of_a_returned_block() {
     #[expect(clippy::manual_async_fn, reason = "this form is under test")]
     #[redis_lock(key = "hook:<code>", ttl = "30s", hold_after_ok = "10m", manager = locks)]
-    fn handler(locks: LockManager, code: u16) -> impl Future<Output = Outcome<impl IntoResponse>> {
+    fn handler(locks: LockManager, code: u16) -> impl Future<Output = Outcome<StatusCode>> {
         async move { Ok(status(code)) }
     }
-    assert_only_5xx_is_repeated(handler).await;
+    assert_only_errors_are_repeated(handler).await;
+}
+
+/// Follows the advice of the compile error for `impl IntoResponse`.
+#[tokio::test]
+async fn status_from_a_helper_with_an_opaque_type() {
+    fn helper(code: u16) -> impl IntoResponse {
+        (status(code), "text")
+    }
+    #[redis_lock(key = "hook:<code>", ttl = "30s", hold_after_ok = "10m", manager = locks)]
+    async fn handler(locks: LockManager, code: u16) -> Outcome<Response> {
+        Ok(helper(code).into_response())
+    }
+    assert_only_errors_are_repeated(handler).await;
+}
+
+#[tokio::test]
+async fn delivery_whose_nested_lock_was_busy_is_repeated() {
+    #[redis_lock(key = "wallet", ttl = "30s", manager = locks, or_else = lock_runtime::axum::refuse)]
+    async fn credit(locks: &LockManager) -> StatusCode {
+        StatusCode::CREATED
+    }
+    #[redis_lock(key = "hook", ttl = "30s", hold_after_ok = "10m", manager = locks, or_else = skip_done)]
+    async fn handler(locks: &LockManager) -> Outcome<StatusCode> {
+        Ok(credit(locks).await)
+    }
+    let (_server, managers) = both().await;
+    for locks in managers {
+        let wallet = locks.lock("wallet", Duration::from_mins(1));
+        let wallet = wallet.acquire(OnDrop::Release).await.unwrap();
+        assert_eq!(handler(&locks).await.unwrap(), 409);
+        wallet.release().await;
+        assert_eq!(handler(&locks).await.unwrap(), 201);
+        assert_eq!(handler(&locks).await.unwrap(), 200);
+    }
 }
 
 #[tokio::test]

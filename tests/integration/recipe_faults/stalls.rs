@@ -164,15 +164,25 @@ mod readme {
         assert_hang_ends_after_max_hold(HANG, call).await;
     }
 
-    mod control {
+    mod plain {
         use super::*;
 
         include!("controls/handler_without_renewal.rs");
 
+        async fn call(locks: &LockManager) -> u16 {
+            send(routes(locks), "/orders/7/pay").await
+        }
+
         #[tokio::test(start_paused = true)]
-        async fn stalled_request_without_renewal_charges_twice() {
-            let call = async |locks: &_| send(routes(locks), "/orders/7/pay").await;
-            assert_stall(TTL, 2, call).await;
+        async fn stalled_request_charges_once_after_its_client_has_left() {
+            assert_stall(STALL, 1, call).await;
+        }
+
+        /// This handler has no timeout, which is why the README gives it `max_hold`.
+        #[tokio::test(start_paused = true)]
+        async fn stalled_request_charges_twice_if_its_client_stays() {
+            let outcome = run((Stall::BeforeEffect, STALL), HANG, call).await;
+            assert_eq!((outcome.retry_succeeds, outcome.effects), (TTL, 2));
         }
     }
 }

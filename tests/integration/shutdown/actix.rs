@@ -6,7 +6,7 @@ use std::{error::Error, net::TcpListener, time::Duration};
 use tokio::time::timeout;
 
 async fn time_limit(request: ServiceRequest, next: Next<impl MessageBody>) -> actix_web::Result<ServiceResponse<impl MessageBody>> {
-    timeout(Duration::from_mins(1), next.call(request)).await.map_err(ErrorGatewayTimeout)?
+    timeout(Duration::from_secs(10), next.call(request)).await.map_err(ErrorGatewayTimeout)?
 }
 
 async fn serve(listener: TcpListener, locks: LockManager) -> Result<(), Box<dyn Error>> {

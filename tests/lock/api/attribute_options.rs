@@ -18,7 +18,7 @@ mod retention_longer_than_the_ttl {
 
     use super::*;
 
-    #[redis_lock(key = "job", ttl = "30s", renew, hold_at_least = "5m", manager = locks)]
+    #[redis_lock(key = "job", ttl = "30s", max_hold = "1m", hold_at_least = "5m", manager = locks)]
     async fn job(locks: &LockManager, server: &RedisServer) -> Result<i64, LockError> {
         Ok(server.pttl("lock:job").await)
     }

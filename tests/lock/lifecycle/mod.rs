@@ -10,6 +10,7 @@ mod cut_off;
 mod granted_locks;
 mod lease_loss;
 mod loops;
+mod moved_request;
 mod native_release;
 mod overtaken_release;
 mod program_end;

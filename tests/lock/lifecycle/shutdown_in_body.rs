@@ -72,7 +72,7 @@ async fn long_job_stops_between_two_steps_and_the_shutdown_reports_it() {
     assert_eq!(ledger.settled.load(SeqCst), 5);
     assert_eq!(took, TIMEOUT * 3 / 5);
     let unfinished = shutdown.unwrap_err();
-    assert_eq!(unfinished.held, []);
+    assert_eq!((unfinished.held.len(), unfinished.rejected), (0, 1));
     assert!(unfinished.to_string().contains("1 call"), "{unfinished}");
     // A loop that waits for `Ok` must end.
     locks.shutdown(TIMEOUT).await.unwrap();

@@ -45,3 +45,19 @@ fn serve(listener: TcpListener, locks: Option<&LockManager>) {
         None => tokio::spawn(server.run(routes)),
     };
 }
+
+/// This project enables no Cargo feature of the lock.
+#[tokio::test]
+async fn error_status_does_not_count_as_done() {
+    #[lock_runtime::redis_lock(key = "hook", ttl = "30s", hold_after_ok = "1m", manager = locks)]
+    async fn hook(
+        locks: &LockManager,
+        status: StatusCode,
+    ) -> Result<StatusCode, lock_runtime::LockError> {
+        Ok(status)
+    }
+    let locks = LockManager::in_memory();
+    hook(&locks, StatusCode::BAD_GATEWAY).await.unwrap();
+    hook(&locks, StatusCode::OK).await.unwrap();
+    assert!(hook(&locks, StatusCode::OK).await.unwrap_err().is_done());
+}

@@ -54,7 +54,7 @@ pub async fn wait_for(order: &str, step: &str) {
 }
 
 /// The gateway takes the money immediately, but replies only when the test allows it.
-#[redis_lock(key = "order:<order>", ttl = "60s", renew)]
+#[redis_lock(key = "order:<order>", ttl = "30s")]
 async fn pay_once(order: &str) -> Result<(), ApiError> {
     if count(order, "paid") == 0 {
         let runtime = Handle::current();

@@ -1,5 +1,5 @@
 //! The recipe's timeout moves a request, even if the server does not notice that its client has
-//! left. The timeout and `give_up_after` are both 60 s.
+//! left. The timeout is 10 s, and `give_up_after` is 60 s.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use crate::clients::{listen, post};
 use crate::shop::{PATIENCE, RUNTIMES, count, record, wait_for};
 
-/// Longer than the timeout, but shorter than the sum of both limits.
-const SLOW: Duration = Duration::from_secs(90);
+/// Longer than the timeout and the ttl, but shorter than the sum of both limits.
+const SLOW: Duration = Duration::from_secs(45);
 /// Longer than the sum of both limits.
 const HUNG: Duration = Duration::from_mins(5);
 

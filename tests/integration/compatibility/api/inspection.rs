@@ -36,4 +36,4 @@ fn looking(stored: &StoredLock, listing: Listing) {
     spawns::<Result<Locks, LockError>>(async move { listing.await });
 }
 
-const _: fn(&Unfinished) -> usize = |unfinished| unfinished.requests;
+const _: fn(&Unfinished) -> usize = |unfinished| unfinished.requests + unfinished.rejected;

@@ -2,7 +2,7 @@
 //! without a reset. `.ci/long frameworks` tests HTTP/2.
 
 use std::net::SocketAddr;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use actix_web::{HttpResponse, web};
 use futures_util::{StreamExt as _, stream};
@@ -14,22 +14,22 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
-use super::super::{Shop, wait_until_free, warnings};
+use super::super::{Api, Shop, wait_until_free, warnings};
 use super::terminated;
 use crate::frameworks::{send, send_until_reset};
 
 include!("../../shutdown/actix.rs");
 
-/// Longer than the server's timeout, but shorter than the sum of its two time limits.
-const SLOW: Duration = Duration::from_secs(90);
+/// Longer than the server's timeout and the ttl, but shorter than the sum of its two time limits.
+const SLOW: Duration = Duration::from_secs(45);
 /// Longer than the sum of the server's two time limits.
 const HUNG: Duration = Duration::from_mins(5);
 
-static SHOP: LazyLock<Shop> = LazyLock::new(Shop::default);
+static SHOP: LazyLock<Arc<Shop>> = LazyLock::new(|| Shop::new(Api::Attribute));
 /// The runtime of the worker that has handled the first request.
 static WORKER: OnceLock<Handle> = OnceLock::new();
 
-#[redis_lock(key = "order:7", ttl = "30s", renew)]
+#[redis_lock(key = "order:7", ttl = "30s")]
 async fn pay() -> Result<String, LockError> {
     WORKER.get_or_init(Handle::current);
     SHOP.charge_once(7).await?;

@@ -201,13 +201,14 @@ async fn finish_on_the_lock_of_a_step_lets_the_next_leader_work() {
 
 /// The first request takes 40 s, and its client retries after each timeout.
 #[tokio::test(start_paused = true)]
-async fn slow_request_under_the_layer_charges_once_with_renewal() {
-    for (pay, expected) in [
-        (locked!(ttl = "30s"), 2),
-        (locked!(ttl = "30s", renew, max_hold = "2m"), 1),
-    ] {
+async fn slow_request_under_the_layer_charges_once_with_a_time_limit() {
+    let pay = locked!(ttl = "30s");
+    for (has_limit, expected) in [(false, 2), (true, 1)] {
         let locks = LockManager::in_memory();
-        let layer = locks.layer().finish_on_cancel().give_up_after(60 * SECOND);
+        let mut layer = locks.layer().finish_on_cancel();
+        if has_limit {
+            layer = layer.give_up_after(60 * SECOND);
+        }
         let charges = Arc::<AtomicU32>::default();
         for delay in [40, 0, 0, 0, 0, 0] {
             let charges = Arc::clone(&charges);

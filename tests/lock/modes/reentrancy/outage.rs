@@ -53,17 +53,24 @@ async fn call_runs_although_its_extension_times_out() {
     let proxy = Proxy::start(server.port());
     let builder = patient().response_timeout(Duration::from_secs(2));
     let locks = builder.connect(&proxy.url()).await.unwrap();
-    let pay = nested(&locks, 100).run(async {
-        proxy.replies(Flow::Hold);
-        let recorded = record(nested(&locks, 120)).await;
-        proxy.pass();
-        recorded
-    });
-    pay.await.unwrap();
+    for renews in [false, true] {
+        let call = |percent| match nested(&locks, percent) {
+            call if renews => call.renew(),
+            call => call,
+        };
+        let pay = call(100).run(async {
+            proxy.replies(Flow::Hold);
+            let recorded = record(call(120)).await;
+            proxy.pass();
+            recorded
+        });
+        pay.await.unwrap();
+    }
 }
 
+/// In a stall, a request for each call would use up one response timeout after another.
 #[tokio::test]
-async fn failed_extension_is_logged_and_not_repeated_until_less_than_half_remains() {
+async fn failed_extension_is_logged_and_repeated_immediately_only_if_less_than_half_remains() {
     let (events, _installed) = Recorder::install();
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
     let pay = nested(&locks, 100).run_with_lease(async |lease| {
@@ -73,7 +80,7 @@ async fn failed_extension_is_logged_and_not_repeated_until_less_than_half_remain
             record(nested(&locks, 150)).await.unwrap();
             assert_eq!(take_requests(&proxy), requests);
         }
-        for call in [nested(&locks, 210), nested(&locks, 150).renew()] {
+        for call in [nested(&locks, 210), nested(&locks, 210).renew()] {
             let error = record(call).await.unwrap_err();
             assert!(error.is_unavailable() && !error.is_retryable(), "{error}");
             assert_eq!(take_requests(&proxy), 1);
@@ -93,6 +100,22 @@ async fn failed_extension_is_logged_and_not_repeated_until_less_than_half_remain
     };
     assert_eq!(warning.field("key"), "lock:order:7");
     assert!(warning.field("error").contains("out of order"));
+}
+
+#[tokio::test]
+async fn failed_extension_is_repeated_after_a_tenth_of_the_ttl() {
+    let (server, proxy, locks) = patient_behind_a_proxy().await;
+    let pay = nested(&locks, 100).run(async {
+        reject_requests(&proxy);
+        record(nested(&locks, 120)).await?;
+        proxy.pass();
+        tokio::time::pause();
+        tokio::time::advance(TTL * 12 / 100).await;
+        tokio::time::resume();
+        let remaining = async { Ok::<_, LockError>(server.pttl("lock:order:7").await) };
+        nested(&locks, 120).run(remaining).await
+    });
+    assert!(pay.await.unwrap() > 60_000);
 }
 
 #[tokio::test]

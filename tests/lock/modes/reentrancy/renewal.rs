@@ -191,18 +191,19 @@ async fn nested_calls_cannot_extend_past_max_hold() {
 /// Covers guarantee 7 (re-entrancy).
 #[tokio::test(start_paused = true)]
 async fn nested_call_needs_no_extension_while_90_percent_of_its_ttl_remain() {
-    // With `renew`, the call fails if its extension does.
-    #[redis_lock(key = "order:1", ttl = ttl, renew, manager = locks)]
-    async fn step(locks: &LockManager, ttl: Duration) -> Result<(), LockError> {
-        Ok(())
-    }
-
     #[redis_lock(key = "order:1", ttl = "60s", manager = locks, lease = lock)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
-        locks.faults().unwrap().go_down();
-        let (limit, margin) = (lock.remaining() * 10 / 9, Duration::from_millis(1));
-        assert!(step(locks, limit + margin).await.is_err());
-        step(locks, limit.saturating_sub(margin)).await
+        let (before, margin) = (lock.remaining(), Duration::from_millis(1));
+        let limit = before * 10 / 9;
+        for (ttl, extends) in [
+            (limit.saturating_sub(margin), false),
+            (limit + margin, true),
+        ] {
+            let step = locks.lock("order:1", ttl);
+            let remaining = step.run_with_lease(async |it| it.remaining()).await?;
+            assert_eq!(remaining > before, extends);
+        }
+        Ok(())
     }
 
     outer(&LockManager::in_memory()).await.unwrap();

@@ -134,6 +134,33 @@ async fn duplicate_does_not_wait_behind_a_caller_without_the_option() {
     }
 }
 
+/// The waiter has seen the retained key, and has not yet noticed its removal.
+#[tokio::test]
+async fn replay_runs_after_its_retained_key_was_removed() {
+    for backend in backends().await {
+        for (key, wait) in [("a", Duration::ZERO), ("b", TTL)] {
+            let lock = || backend.locks.lock(key, TTL);
+            let once = || lock().wait(wait).hold_after_ok(2 * TTL);
+            once().run(succeed()).await.unwrap();
+            let mut waiter = pin!(lock().wait(4 * TTL).run(succeed()));
+            assert!(poll_once(waiter.as_mut()).is_pending());
+            // This duplicate queues behind the waiter, and shares its reply.
+            let duplicate = lock().wait(TTL).hold_after_ok(TTL).run(succeed());
+            let duplicate = tokio::select! {
+                biased;
+                duplicate = duplicate => duplicate.unwrap_err(),
+                _ = waiter.as_mut() => panic!("the key is retained"),
+            };
+            assert!(duplicate.is_done());
+
+            let token = duplicate.holder().unwrap().token();
+            assert!(backend.other_process.remove(key, token).await.unwrap());
+            once().run(succeed()).await.expect("the replay runs");
+            assert!(backend.locks.inspect(key).await.unwrap().is_some());
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn call_that_arrives_after_the_retention_runs() {
     let locks = LockManager::in_memory();

@@ -229,9 +229,10 @@ pub(super) async fn extension_resent(scene: &Scene<'_>) {
 pub(super) async fn reentered(scene: &Scene<'_>) {
     let acquired = Instant::now();
     let outer = scene.caller(PREVIOUS_TTL).run_with_lease(async |lease| {
+        // A failed extension fails the call only if less than half of its ttl remains.
+        let is_unacknowledged = UNACKNOWLEDGED.contains(&scene.condition);
         let nested = scene
-            .caller(scene.ttl())
-            .renew()
+            .caller(scene.ttl() * if is_unacknowledged { 2 } else { 1 })
             .run_with_lease(async |nested| {
                 assert_eq!(nested.token(), lease.token());
             });
