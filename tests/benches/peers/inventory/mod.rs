@@ -22,6 +22,7 @@ mod link;
 mod locks;
 mod long_holders;
 mod sale;
+mod saturated;
 mod starving;
 mod sweep;
 mod workloads;
@@ -133,6 +134,7 @@ pub(crate) fn cases() -> impl Iterator<Item = &'static str> {
         &sale::CASES,
         &hot_key::CASES,
         &crowding::CASES,
+        &saturated::CASES,
     ];
     let others = others.into_iter().flat_map(|cases| cases.iter());
     WORKLOADS
@@ -165,6 +167,9 @@ pub(crate) fn run(bench: &Bench, report: &mut Report) {
     }
     if let Some(cases) = selected(&crowding::CASES) {
         crowding::compare(bench, &cases);
+    }
+    if let Some(cases) = selected(&saturated::CASES) {
+        saturated::compare(bench, &cases);
     }
     starving::compare(bench, report);
     if bench.includes(long_holders::CASE) {
