@@ -15,9 +15,9 @@ use crate::util::sync::{Mutex, lock};
 
 struct ContestedKeys {
     queue: Arc<LocalQueue<Handoff>>,
-    names: [Arc<str>; 2],
+    names: [Arc<str>; 3],
     /// Whether a caller has the guard of each key.
-    taken: [AtomicBool; 2],
+    taken: [AtomicBool; 3],
 }
 
 impl ContestedKeys {
@@ -25,7 +25,7 @@ impl ContestedKeys {
         let queue = Arc::new(LocalQueue::new(Duration::from_secs(1), false));
         Arc::new(Self {
             queue,
-            names: ["a".into(), "b".into()],
+            names: ["a".into(), "b".into(), "c".into()],
             taken: Default::default(),
         })
     }
@@ -187,7 +187,7 @@ fn a_lost_wake_up_is_detected_as_a_deadlock() {
 
 /// Runs single-key and multi-key callers. Each caller enters the queues of its keys in the given
 /// order.
-fn two_keys(keys_by_caller: [&'static [usize]; 4]) {
+fn several_keys(keys_by_caller: &[&'static [usize]]) {
     let keys = ContestedKeys::new();
     let call = |keys: Arc<ContestedKeys>, wanted: &'static [usize]| async move {
         let guard = keys.enter(wanted).await;
@@ -197,8 +197,9 @@ fn two_keys(keys_by_caller: [&'static [usize]; 4]) {
     };
     join_all(
         keys_by_caller
-            .map(|wanted| spawn(call(Arc::clone(&keys), wanted)))
-            .into(),
+            .iter()
+            .map(|&wanted| spawn(call(Arc::clone(&keys), wanted)))
+            .collect(),
     );
     assert_eq!(keys.queue.len(), 0);
 }
@@ -206,5 +207,11 @@ fn two_keys(keys_by_caller: [&'static [usize]; 4]) {
 /// A key has only one queue, even if a caller arrives while the last caller leaves.
 #[test]
 fn multi_key_callers_get_their_guards_without_deadlock() {
-    play(|| two_keys([&[0, 1], &[0], &[1], &[0, 1]]));
+    play(|| several_keys(&[&[0, 1], &[0], &[1], &[0, 1]]));
+}
+
+/// Several callers lose an earlier key, so they read and copy each other's marks concurrently.
+#[test]
+fn overlapping_callers_hold_back_without_deadlock() {
+    play(|| several_keys(&[&[0, 1], &[1, 2], &[0, 2], &[0, 1, 2], &[0], &[1], &[2]]));
 }
