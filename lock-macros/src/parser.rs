@@ -133,9 +133,9 @@ impl KeySource {
     }
 }
 
-/// Returns `true` if a string literal in `tokens` contains something like `<id>` that nothing fills
-/// in.
-fn has_placeholder(tokens: TokenStream) -> bool {
+/// Returns `true` if a string literal in `tokens` has angle brackets that nothing fills in, around
+/// any text without braces that starts with a letter or `_`.
+fn has_word_in_angle_brackets(tokens: TokenStream) -> bool {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
     tokens.iter().enumerate().any(|(at, token)| match token {
         TokenTree::Literal(literal) => literal.to_string().split('<').skip(1).any(|rest| {
@@ -143,7 +143,7 @@ fn has_placeholder(tokens: TokenStream) -> bool {
             name.starts_with(|c: char| c.is_alphabetic() || c == '_') && !name.contains(['{', '}'])
         }),
         TokenTree::Group(group) => {
-            !accepts_placeholders(&tokens[..at]) && has_placeholder(group.stream())
+            !accepts_placeholders(&tokens[..at]) && has_word_in_angle_brackets(group.stream())
         }
         _ => false,
     })
@@ -322,7 +322,7 @@ impl OptionParser<'_, '_> {
                 expr if is_list(expr) || matches!(expr, Expr::Reference(list) if is_list(&list.expr)) => {
                     self.error(format!("`key` takes a single key: {SEVERAL_KEYS}"))
                 }
-                _ if has_placeholder(value.to_token_stream()) => self.error(
+                _ if has_word_in_angle_brackets(value.to_token_stream()) => self.error(
                     "placeholders are not filled in inside an expression: make the whole key one string literal, as in \
                      `key = \"order:<id>\"`, or call a function that returns `lock_key!(\"order:<id>\")`",
                 ),

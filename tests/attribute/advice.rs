@@ -3,7 +3,7 @@
 
 #![cfg_attr(snapshot_compiler, deny(deprecated))]
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use lock_runtime::axum::{FromProblem, refuse};
 use lock_runtime::{Key, LockError, LockErrorKind, LockManager, lock_key, redis_lock};
 use serde_json::Value;
-use tests::calls::{run, run_while_held};
+use tests::calls::{run, run_while_held, run_with_keys};
 
 type Outcome<T = ()> = Result<T, LockError>;
 
@@ -38,13 +38,118 @@ fn key_expression_accepts_type_arguments() {
         Ok(lock.key().to_owned())
     }
 
-    #[redis_lock(key = Key::verbatim(format!("user:{}", name.chars().collect::<String>())), verbatim, ttl = "30s", lease = lock)]
+    #[redis_lock(key = Key::verbatim(format!("user:{}", name.chars().collect::<String>())), ttl = "30s", lease = lock)]
     async fn verbatim(name: &str) -> Outcome<String> {
         Ok(lock.key().to_owned())
     }
 
     assert_eq!(run(encoded("a/b")).unwrap(), "user:a%2Fb");
     assert_eq!(run(verbatim("a/b")).unwrap(), "user:a/b");
+}
+
+/// Defines a function with these key options, calls it, and returns the keys that it has locked.
+macro_rules! keys {
+    ([$($options:tt)*] $($name:ident: $type:ty = $value:expr),*) => {{
+        #[redis_lock($($options)*, ttl = "30s")]
+        async fn locked($($name: $type),*) -> Outcome {
+            Ok(())
+        }
+
+        let (result, keys) = run_with_keys(locked($($value),*));
+        result.unwrap();
+        keys
+    }};
+}
+
+#[test]
+fn key_is_passed_whole_instead_of_in_a_placeholder() {
+    let stock = |sku: &str| lock_key!("{shop:7}:stock:<sku>");
+    let expected = ["{shop:7}:stock:A1"];
+    assert_eq!(keys!([key = key] key: Key = stock("A1")), expected);
+    assert_eq!(keys!([key = key] key: &&Key = &&stock("A1")), expected);
+    assert_eq!(
+        keys!([key = &*value] value: Arc<Key> = stock("A1").into()),
+        expected
+    );
+    assert_eq!(
+        keys!([key = &*value] value: Box<Key> = stock("A1").into()),
+        expected
+    );
+    assert_eq!(
+        keys!([key = key, for key in &keys] keys: Vec<Key> = vec![stock("A1")]),
+        expected
+    );
+    assert_eq!(
+        keys!([key = key, for key in keys] keys: &[Key] = &[stock("A1")]),
+        expected
+    );
+}
+
+#[test]
+fn type_annotation_lets_a_template_format_a_variable_that_is_set_later() {
+    let mut last: Option<u8> = None;
+    let mut keys = Vec::new();
+    for id in [1, 2] {
+        keys.push(lock_key!("after:<last:?>"));
+        last = Some(id);
+    }
+    assert_eq!(keys[1].as_str().unwrap(), "after:Some(1)");
+}
+
+#[test]
+fn borrowed_str_keeps_its_text_with_key_verbatim() {
+    let name = String::from("shop:eu/import");
+    assert_eq!(
+        keys!([key = Key::verbatim(name)] name: &str = &name),
+        [&*name]
+    );
+    assert_eq!(
+        keys!([key = "<name>"] name: &str = &name),
+        ["shop%3Aeu%2Fimport"]
+    );
+}
+
+#[test]
+fn value_that_converts_to_a_string_keeps_that_text() {
+    struct OnlyInto;
+
+    #[expect(clippy::from_over_into, reason = "this form is under test")]
+    impl Into<String> for OnlyInto {
+        fn into(self) -> String {
+            "a:b".to_owned()
+        }
+    }
+
+    fn key(value: impl Into<String>) -> Key {
+        Key::verbatim(Into::<String>::into(value))
+    }
+
+    assert_eq!([key(OnlyInto), key("a:b")], ["a:b"; 2].map(Key::verbatim));
+    let found = keys!([key = Key::verbatim(Into::<String>::into(value))] value: impl Into<String> = OnlyInto);
+    assert_eq!(found, ["a:b"]);
+}
+
+#[test]
+fn placeholder_reads_a_lazy_static_string() {
+    static REGION: LazyLock<String> = LazyLock::new(|| "eu".to_owned());
+
+    assert_eq!(keys!([key = "jobs:<REGION.as_str()>"]), ["jobs:eu"]);
+    assert_eq!(
+        lock_key!("jobs:<REGION.as_str()>"),
+        Key::verbatim("jobs:eu")
+    );
+}
+
+#[test]
+fn function_can_replace_a_verbatim_template() {
+    fn stock(sku: &str) -> Key {
+        Key::verbatim(format!("stock:{sku}"))
+    }
+
+    assert_eq!(
+        keys!([key = stock(sku)] sku: &str = "TEE/M"),
+        keys!([key = "stock:<sku>", verbatim] sku: &str = "TEE/M")
+    );
 }
 
 #[test]

@@ -90,6 +90,26 @@ async fn call_that_reenters_the_lock_of_its_caller_runs() {
     locks.scope(transfer).await.unwrap();
 }
 
+/// Follows the advice for a caller that holds another lock across its commit.
+#[tokio::test]
+async fn connection_or_wrapper_passes_under_another_lock() {
+    #[derive(Debug)]
+    #[expect(dead_code, reason = "only `Debug` reads it")]
+    struct UnderCustomerLock<'a, 'b>(&'a mut Transaction<'b>);
+
+    let locks = LockManager::in_memory();
+    let transfer = locks
+        .lock("customer:1", Duration::from_secs(30))
+        .run(async {
+            let mut transaction = Transaction(&Client);
+            let error = generic(&mut transaction).await.unwrap_err();
+            assert!(error.to_string().contains("another lock"), "{error}");
+            generic(transaction.0).await?;
+            generic(UnderCustomerLock(&mut transaction)).await
+        });
+    locks.scope(transfer).await.unwrap();
+}
+
 mod shop {
     #[derive(Debug)]
     pub(super) struct Transaction;

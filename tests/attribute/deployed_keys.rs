@@ -2,9 +2,9 @@
 //! they accepted any text. Otherwise old and new processes would not exclude each other.
 
 use std::borrow::Cow;
-use std::fmt::Display;
+use std::fmt::{Debug, Display};
 
-use lock_runtime::{Key, KeyFault, LockManager, MAX_KEY_BYTES, key_part, redis_lock};
+use lock_runtime::{Key, KeyFault, LockManager, MAX_KEY_BYTES, key_part, lock_key, redis_lock};
 use proptest::prelude::*;
 
 use super::key_macro::{Locked, TTL, for_all, keys_of, outcome};
@@ -103,6 +103,53 @@ fn attribute_keeps_its_key() {
             if old_expression(&name) != Err(Some(KeyFault::Empty)) {
                 prop_assert_eq!(found(result), old_expression(text));
             }
+        }
+        Ok(())
+    });
+}
+
+locked!(twice(key: &Key): key = "<key.as_str().unwrap_or_default()>");
+locked!(padded(key: &Key): key = "<key.as_str().unwrap_or_default():_^40>:a");
+locked!(once(key: &Key): key = "<key.as_str().unwrap_or_default()>:a", verbatim);
+locked!(printed(key: &Key): key = debug_key(key));
+locked!(raw_printed(key: &Key): key = Key::verbatim(format!("{key:?}")));
+locked!(generic(value: impl Debug): key = "<value:?>");
+
+fn debug_key(key: &Key) -> Key {
+    let text = format!("{key:?}");
+    lock_key!("<text>")
+}
+
+/// A placeholder used to accept a `Key`, and inserted its text, or `Key("text")` with `:?`. The
+/// upgrade steps keep those keys, and so do the forms that still compile.
+#[test]
+fn key_inside_a_key_keeps_its_bytes() {
+    for_all(&text(), async |locks, sku| {
+        let key = lock_key!("{shop:7}:stock:<sku>");
+        let Ok(inner) = key.as_str() else {
+            prop_assert!(twice(locks, &key).await.is_err());
+            prop_assert!(generic(locks, &key).await.is_err());
+            return Ok(());
+        };
+        prop_assert_eq!(inner, format!("{{shop:7}}:stock:{}", key_part(&sku)));
+        let debug = format!("Key({inner:?})");
+        prop_assert_eq!(format!("{key:#?}"), format!("Key(\n    {inner:?},\n)"));
+        for (result, text) in [
+            (twice(locks, &key).await, key_part(inner)),
+            (
+                padded(locks, &key).await,
+                key_part(format!("{inner:_^40}")) + ":a",
+            ),
+            (once(locks, &key).await, format!("{inner}:a")),
+            (printed(locks, &key).await, key_part(&debug)),
+            (raw_printed(locks, &key).await, debug.clone()),
+            (generic(locks, &key).await, key_part(&debug)),
+            (
+                generic(locks, (7, &key)).await,
+                key_part(format!("(7, {debug})")),
+            ),
+        ] {
+            prop_assert_eq!(found(result), old_expression(&text));
         }
         Ok(())
     });

@@ -90,6 +90,17 @@ fn null_is_rejected_behind_a_pointer_and_as_a_raw_value() {
 }
 
 #[test]
+fn string_keeps_its_quotes_unless_the_placeholder_unwraps_it() {
+    let unwrapped = |id: &Value| lock_runtime::lock_key!("event:<id.as_str().unwrap_or_default()>");
+    let typed = run(any("a")).unwrap();
+    assert_ne!(run(any(json!("a"))).unwrap(), typed);
+    assert_eq!(unwrapped(&json!("a")).as_str().unwrap(), typed);
+    for other in [Value::Null, json!(7)] {
+        assert!(unwrapped(&other).as_str().is_err());
+    }
+}
+
+#[test]
 fn other_values_and_the_text_null_keep_their_keys() {
     for (id, key) in [
         (json!("null"), r#"event:"null""#),

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lock_runtime::{
-    Key, KeyFault, LockError, LockErrorKind, LockManager, LockRequest, OnDrop, Problem, lock_key,
-    redis_lock,
+    IntoKey, Key, KeyFault, LockError, LockErrorKind, LockManager, LockRequest, OnDrop, Problem,
+    lock_key, redis_lock,
 };
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
@@ -86,7 +86,7 @@ macro_rules! compare {
             prop_assert_eq!(&found, &expected, "{}", $template);
         }
         if let Ok(keys) = expected {
-            prop_assert_eq!(keys, [format!("lock:{key}")]);
+            prop_assert_eq!(keys, [format!("lock:{}", key.as_str().unwrap())]);
         }
     })*};
 }
@@ -136,7 +136,7 @@ async fn block_excludes_a_template_and_an_expression() {
         Ok(())
     }
 
-    #[redis_lock(key = stock(sku), verbatim, ttl = TTL, manager = locks)]
+    #[redis_lock(key = stock(sku), ttl = TTL, manager = locks)]
     async fn function(locks: &LockManager, sku: &str) -> Result<(), LockError> {
         Ok(())
     }
@@ -190,13 +190,13 @@ fn placeholders_borrow_anything_in_scope() {
     }
 
     let shop = Shop::<3> { name: "a b".into() };
-    assert_eq!(shop.key().to_string(), "shop:a%20b:3:eu%2Fwest");
+    assert_eq!(shop.key().as_str().unwrap(), "shop:a%20b:3:eu%2Fwest");
 
     let (key, redis_lock_key, r#type) = (String::from("outer"), 1, 2);
     let found = lock_key!("<key>:<redis_lock_key>:<type>:<key.len()>",);
-    assert_eq!(found.to_string(), "outer:1:2:5");
+    assert_eq!(found.as_str().unwrap(), "outer:1:2:5");
     let (inner, outer) = in_a_macro!("<key>");
-    assert_eq!(format!("{inner} {outer}"), "inner outer");
+    assert_eq!([inner, outer], ["inner", "outer"].map(Key::verbatim));
     drop(key);
 }
 
@@ -213,7 +213,7 @@ fn key_expression_does_not_move_a_stored_key() {
         boxed: Arc<Key>,
         names: &[&'static str],
     ) -> Result<String, LockError> {
-        Ok(format!("{} {} {boxed}", job.key, keys[0]))
+        Ok([job.key.as_str()?, keys[0].as_str()?, boxed.as_str()?].join(" "))
     }
 
     let [a, b, c] = ["a", "b", "c"].map(Key::verbatim);
@@ -230,7 +230,7 @@ fn body_can_name_a_parameter_only_in_the_macro() {
     }
 
     let (key, _) = run_with_keys(is_send(key_of("a".into(), 1)));
-    assert_eq!(key.unwrap().to_string(), "a:2");
+    assert_eq!(key.unwrap().as_str().unwrap(), "a:2");
 }
 
 #[tokio::test]
@@ -289,29 +289,88 @@ async fn constant_with_a_placeholder_is_an_invalid_key() {
 }
 
 /// The text before the fault, `stock:`, is a valid key that all invalid values would share.
+#[test]
+fn invalid_key_never_names_another_lock() {
+    let unordered = HashSet::from([1]);
+    for (invalid, fault) in [
+        (stock(""), KeyFault::EmptyPlaceholder("sku")),
+        (stock(&"v".repeat(2000)), KeyFault::TooLong),
+        (
+            lock_key!("stock:<unordered:?>"),
+            KeyFault::Unordered("unordered"),
+        ),
+        (Key::verbatim(""), KeyFault::Empty),
+    ] {
+        let error = invalid.as_str().unwrap_err();
+        assert_eq!(error.kind(), LockErrorKind::InvalidKey);
+        assert_eq!(error.key_fault().as_ref(), Some(&fault));
+        assert!(error.to_string().len() < 400, "{error}");
+        assert_ne!(invalid, Key::verbatim("stock:"));
+
+        let printed = format!("{invalid:?}");
+        assert!(
+            printed.contains(&fault.to_string()) && printed.len() < 200,
+            "{printed}"
+        );
+
+        let tuple = (7, &invalid);
+        for derived in [
+            lock_key!("a:<invalid.as_str().unwrap_or_default()>"),
+            lock_key!("a:<tuple:?>"),
+            lock_key!("a:<tuple:#?>"),
+        ] {
+            assert!(derived.as_str().is_err(), "{derived:?}");
+        }
+    }
+}
+
 #[tokio::test]
-async fn invalid_key_never_names_another_lock() {
+async fn invalid_key_is_neither_inspected_nor_removed() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("stock:", TTL).acquire(OnDrop::Release);
-    let token = guard.await.unwrap().detach();
-    let invalid = stock("");
-    let fault = Some(KeyFault::EmptyPlaceholder("sku"));
-    assert_eq!(
-        locks.inspect(&invalid).await.unwrap_err().key_fault(),
-        fault
-    );
-    let error = locks.remove(&invalid, &token).await.unwrap_err();
-    assert_eq!(error.key_fault(), fault);
-
-    for derived in [
-        Key::verbatim(&invalid),
-        Key::verbatim(format!("{invalid}:a")),
-        lock_key!("a:<invalid>"),
+    let (token, invalid) = (guard.await.unwrap().detach(), stock(""));
+    for error in [
+        locks.inspect(&invalid).await.unwrap_err(),
+        locks.remove(&invalid, &token).await.unwrap_err(),
     ] {
-        let error = keys_of(locks.lock(derived, TTL)).await.unwrap_err();
-        assert_eq!(error.kind(), LockErrorKind::InvalidKey);
-        assert!(error.to_string().contains("<sku>"), "{error}");
+        assert_eq!(error.key_fault(), Some(KeyFault::EmptyPlaceholder("sku")));
     }
+}
+
+#[test]
+fn keys_compare_by_their_text() {
+    assert_eq!(stock("A/1"), Key::verbatim("stock:A%2F1"));
+    assert_ne!(stock("A/1"), Key::verbatim("stock:A/1"));
+    assert_eq!(stock(""), stock(""));
+
+    let mut keys = vec![stock("b"), Key::verbatim("stock:a"), stock("c"), stock("a")];
+    assert_eq!(keys.iter().collect::<HashSet<_>>().len(), 3);
+    keys.sort();
+    keys.dedup();
+    assert_eq!(keys, ["a", "b", "c"].map(stock));
+}
+
+#[tokio::test]
+async fn generic_helper_passes_a_key_on() {
+    #[redis_lock(key = key, ttl = TTL, manager = locks, lease = lease)]
+    async fn attribute(locks: &LockManager, key: impl IntoKey) -> Locked {
+        Ok(lease.keys().map(str::to_owned).collect())
+    }
+
+    async fn assert_locks<K: IntoKey>(key: K) {
+        let locks = LockManager::in_memory();
+        for result in [
+            attribute(&locks, &key).await,
+            keys_of(locks.lock_all([&key], TTL)).await,
+            keys_of(locks.lock(key, TTL)).await,
+        ] {
+            assert_eq!(result.unwrap(), ["lock:stock:a"]);
+        }
+    }
+
+    assert_locks(stock("a")).await;
+    assert_locks(&&stock("a")).await;
+    assert_locks("stock:a").await;
 }
 
 #[tokio::test]

@@ -64,6 +64,16 @@ fn quotes_around_a_lookalike_keep_the_key() {
 }
 
 #[test]
+fn quotes_keep_the_key_of_a_function_without_parameters() {
+    #[redis_lock(key = "invoices:<'%s'>:<'{0}'>", ttl = "30s")]
+    async fn send() -> Result<(), LockError> {
+        Ok(())
+    }
+
+    assert_eq!(run_with_keys(send()).1, ["invoices:%s:{0}"]);
+}
+
+#[test]
 fn usual_hash_tags_need_no_quotes() {
     assert_key!("{jobs}:leader", "{jobs}:leader");
     assert_key!("stock:{eu}:<order_id>", "stock:{eu}:1");

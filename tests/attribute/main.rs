@@ -16,6 +16,7 @@ pub mod json_values;
 pub mod key_macro;
 pub mod key_part;
 pub mod lookalikes;
+pub mod nested_keys;
 pub mod outputs;
 pub mod pitfalls;
 pub mod reexport;

@@ -4,7 +4,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use lock_runtime::{KeyFault, LockError, LockManager, redis_lock};
+use lock_runtime::{LockError, LockErrorKind, LockManager, Problem, redis_lock};
 use secrecy::{SecretBox, SecretString};
 use zeroize::Zeroizing;
 
@@ -30,8 +30,27 @@ fn secret() -> SecretString {
 #[track_caller]
 fn assert_rejected<T: Debug>(result: Result<T, LockError>) {
     let error = result.unwrap_err();
-    assert_eq!(error.key_fault(), Some(KeyFault::EmptyPlaceholder("email")));
+    assert_eq!(error.kind(), LockErrorKind::InvalidKey);
+    assert_eq!(error.key_fault(), None);
     assert!(!error.to_string().contains("example.com"), "{error}");
+    assert_eq!(Problem::from(error).status(), 500, "no input can succeed");
+}
+
+#[tokio::test]
+async fn error_names_the_placeholder_and_its_mask() {
+    let locks = LockManager::in_memory();
+    let masked: [(&(dyn Debug + Sync), _); 2] = [
+        (&secret(), "[REDACTED]"),
+        (&Zeroizing::new(7_u64), "{ .. }"),
+    ];
+    for (value, mask) in masked {
+        let message = welcome(&locks, value).await.unwrap_err().to_string();
+        assert!(
+            message.contains(&format!("<email> prints the mask `{mask}`")),
+            "{message}"
+        );
+        assert!(!message.contains("empty"), "{message}");
+    }
 }
 
 #[tokio::test]

@@ -644,8 +644,7 @@ mod refusals {
             message,
             "lock \"user::L\" (template \"user:<first.trim()>:<last:.1>\", function attribute::templates::refusals::rename) \
              has no valid key: <first.trim()> has no value: it is empty, blank, `None`, \
-             or a JSON field that is missing or null; check it before the call. If it prints a mask, such as \
-             `[REDACTED]` or `{ .. }`, use an id or a keyed hash instead"
+             or a JSON field that is missing or null; check it before the call"
         );
         let (reason, message) = fault(keys.of(rename("Ann", "")));
         assert_eq!(reason, KeyFault::EmptyPlaceholder("last"));

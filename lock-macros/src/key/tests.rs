@@ -71,7 +71,11 @@ fn a_key_becomes_a_call_for_each_part() {
             "<Self::X>",
             "key.value::<1usize,_>(\"Self::X\",&Self::X);",
         ),
-        ("fn f(id: Id)", "<id:?>", "key.debug(\"id\",&id);"),
+        (
+            "fn f(id: Id)",
+            "<id:?>",
+            "usel::{AllowDebugas_,RejectKeyas_};key.debug(\"id\",(&id).debug());",
+        ),
         (
             "fn f(id: u8)",
             "<'#id'>:<id>",
@@ -238,10 +242,6 @@ fn a_parameter_name_is_rejected_only_in_a_key_without_placeholders() {
     ] {
         assert_eq!(missing_placeholder(SIGNATURE, key), None, "{key}");
     }
-    assert!(
-        rendered("fn f()", "order:%s").is_ok(),
-        "there is nothing to fill in"
-    );
 }
 
 const WITHOUT_ID: &str = "fn f(order: &Order)";
@@ -352,11 +352,12 @@ fn spring_expression_with_a_quote_is_kept_by_quoting_its_sigil() {
 #[test]
 fn a_value_is_checked_without_a_format_that_could_hide_that_it_is_empty() {
     for (spec, check) in [
-        ("_^8", Some("display_as")),
-        ("#?", Some("debug_as")),
-        ("_^8x", None),
-        ("08", Some("display_as")),
+        ("_^8", "|key|key.value"),
+        ("#?", "|key|key.debug"),
+        ("_^8x", "key.place"),
+        ("08", "|key|key.value"),
     ] {
-        assert_eq!(checking_method(spec), check, "{spec}");
+        let code = rendered("fn f(id: u8)", &format!("<id:{spec}>"));
+        assert!(code.is_ok_and(|code| code.contains(check)), "{spec}");
     }
 }

@@ -94,8 +94,8 @@ fn only_one_string_literal_is_accepted() {
 }
 
 /// Returns the statements that the attribute generates for `key`, if it accepts it.
-fn in_the_attribute(key: &LitStr) -> Option<String> {
-    let sig = syn::parse_quote!(fn f(&self, a: A, b: B));
+fn in_the_attribute(signature: &str, key: &LitStr) -> Option<String> {
+    let sig = syn::parse_str(signature).unwrap();
     let bindings = bindings_of(&sig);
     let key = TemplateKey {
         runtime: &Ident::new("l", Span::call_site()),
@@ -118,7 +118,9 @@ fn attribute_and_macro_generate_the_same_code() {
             for third in PIECES.split('|') {
                 let key = LitStr::new(&[first, second, third].concat(), Span::call_site());
                 let in_macro = render(&key, &quote!(l), &mut Errors::default());
-                if let Some((one, other)) = in_macro.zip(in_the_attribute(&key)) {
+                if let Some((one, other)) =
+                    in_macro.zip(in_the_attribute("fn f(&self, a: A, b: B)", &key))
+                {
                     assert_eq!(one.to_string(), other, "{}", key.value());
                     compared += 1;
                 }
@@ -126,4 +128,69 @@ fn attribute_and_macro_generate_the_same_code() {
         }
     }
     assert!(compared > 5000, "{compared}");
+}
+
+/// Returns whether `key` is rejected by `lock_key!`, by the attribute of a function with the
+/// parameter `id`, and by that of a function without parameters.
+fn rejections(key: &str) -> [bool; 3] {
+    let literal = LitStr::new(key, Span::call_site());
+    [
+        !messages(key).is_empty(),
+        in_the_attribute("fn f(id: u64)", &literal).is_none(),
+        in_the_attribute("fn f()", &literal).is_none(),
+    ]
+}
+
+#[test]
+fn positional_placeholder_is_rejected_everywhere_until_it_is_quoted() {
+    for text in [
+        "%s", "%d", "$1", "{0}", "{0:08}", "{1:?}", "%s_lock", "%s.lock", "$1_lock",
+    ] {
+        for key in [
+            format!("invoices:{text}"),
+            format!("{text}:invoices"),
+            format!("<N>:{text}"),
+        ] {
+            assert_eq!(rejections(&key), [true; 3], "{key}");
+            let quoted = format!("<'{text}'>");
+            assert!(messages(&key)[0].contains(&quoted), "{key}");
+            for advice in [&quoted, "<REGION>"] {
+                assert_eq!(rejections(&key.replace(text, advice)), [false; 3], "{key}");
+            }
+        }
+    }
+    for key in ["job:%done", "a%d0%b0", "{0:7}:leader", "{7a}:leader"] {
+        assert_eq!(rejections(key), [false; 3], "{key}");
+    }
+}
+
+/// Covers the other rejected templates that the documentation of `lock_key!` lists.
+#[test]
+fn templates_are_rejected_with_and_without_parameters() {
+    let nested = |depth| format!("<{}N{}>", "N[".repeat(depth), "]".repeat(depth));
+    let long = |bytes| format!("<{}>", "N".repeat(bytes));
+    for (key, expected) in [
+        // The compiler reports an unknown name in `lock_key!`.
+        ("order:<other>", [false, true, true]),
+        ("order:{a:<N>", [true; 3]),
+        ("order:<N>}", [true; 3]),
+        ("order:{REGION}", [true; 3]),
+        ("order:${app.region}", [true; 3]),
+        ("order:#{@settings.region}", [true; 3]),
+        (&long(1024), [false; 3]),
+        (&long(1025), [true; 3]),
+        (&nested(16), [false; 3]),
+        (&nested(17), [true; 3]),
+        ("{{shop:7}}:<N>", [true, false, false]),
+        ("order:<N>:{id}", [true, true, false]),
+        ("order:<N>:#id", [true, true, false]),
+        ("order:<N>:$id", [true, true, false]),
+        ("order:<id>:{id}", [true; 3]),
+        ("order:<id>:#id", [true, false, true]),
+        ("order:<id>:$id", [true, false, true]),
+        ("order:{order}", [true, true, false]),
+        ("order:id", [false, true, false]),
+    ] {
+        assert_eq!(rejections(key), expected, "{key}");
+    }
 }

@@ -14,7 +14,8 @@ const ITEMS: &[(&str, &str)] = &[
     ),
     ("FinishOnCancelLayer", "give_up_after protect"),
     ("FromLockError", ""),
-    ("Key", ""),
+    ("IntoKey", ""),
+    ("Key", "as_str"),
     ("Lease", "is_lost lost()"),
     (
         "LockError",

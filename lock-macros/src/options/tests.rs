@@ -248,3 +248,23 @@ fn thousands_of_loops_are_parsed() {
     let options = "key = \"o:<a>\", for a in b, ".repeat(5000);
     assert_eq!(messages_for(&format!("{options} ttl = \"30s\"")), [""; 0]);
 }
+
+#[test]
+fn verbatim_requires_a_template_among_the_keys() {
+    for (keys, is_valid) in [
+        ("key = stock(sku)", false),
+        ("key = lock_key!(\"o:<id>\")", false),
+        ("key = a, key = b, for b in c", false),
+        ("key = \"<a>\", key = b, key = c", true),
+        ("key = a, key = \"<b>\", key = c", true),
+        ("key = a, key = b, key = \"<c>\"", true),
+    ] {
+        let messages = messages_for(&format!("{keys}, verbatim, ttl = \"30s\""));
+        assert_eq!(messages.len(), usize::from(!is_valid), "{keys}");
+    }
+    // A key that is missing or malformed has its own error.
+    for key in ["", "key = 7,"] {
+        let messages = messages_for(&format!("{key} verbatim, ttl = \"30s\""));
+        assert_eq!(messages.len(), 1, "{messages:?}");
+    }
+}

@@ -1,9 +1,13 @@
 //! [`Key`], the macro that creates one, and the arguments that are accepted as keys.
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
-use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
+use crate::types::call_site::CallSite;
+use crate::types::error::{LockError, LockName};
+use crate::types::key::KeyBuilder;
 
 /// Creates a [`Key`] from a template.
 ///
@@ -19,15 +23,20 @@ use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
 /// These are compile errors, here and in the attribute. To keep text that only looks like a
 /// placeholder, quote it, as in `lock_key!("<'{jobs}'>:leader")`.
 ///
-/// - Unknown names, unbalanced braces and `%s`.
+/// - Unknown names and unbalanced braces.
+/// - A positional placeholder: `%s`, `%d`, `$1`, `{0}` or `{0:08}`.
 /// - A braced name in upper case, such as `{REGION}`, and Spring's `${app.region}` and
 ///   `#{@settings.region}`.
 /// - A placeholder with more than 1,024 bytes of source text or 16 levels of nesting.
+/// - A placeholder whose value is [a `Key`](Key#keys-do-not-nest).
 ///
-/// Any name could be a variable here, so `{name}`, `{0}`, `#name` and `$name` are always compile
-/// errors too, and so is the `{{` of `format!`. The attribute rejects `{id}`, `#id` and `$id` if `id` is a parameter. A template
-/// without any placeholder gives all calls one lock, so the attribute also rejects one that seems
-/// to have a placeholder, as `"order:{order}"` does, or `"order:id"` beside a parameter `id`.
+/// Any name could be a variable here, so `{name}`, `#name` and `$name` are always compile errors
+/// too, and so is the `{{` of `format!`. If `id` is a parameter, the attribute rejects `{id}`, and
+/// also `#id` and `$id` unless a placeholder uses `id`.
+///
+/// A template without any placeholder gives all calls one lock. So if the function has parameters,
+/// the attribute also rejects one that seems to have a placeholder, as `"order:{order}"` does, or
+/// `"order:id"` beside a parameter `id`.
 ///
 /// # Rejected values
 ///
@@ -41,8 +50,8 @@ use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
 /// - `<x:?>` formats a `None`, even behind a reference, `Box` or `Arc`;
 /// - `<x:?>` formats a `HashMap` or `HashSet`, whose order is unstable (one in a field is not
 ///   detected);
-/// - the key exceeds [`MAX_KEY_BYTES`] without the prefix, or [repeats the default
-///   prefix](crate::manual::operating#repeated_prefix).
+/// - the key exceeds [`MAX_KEY_BYTES`](crate::MAX_KEY_BYTES) without the prefix, or [repeats the
+///   default prefix](crate::manual::operating#repeated_prefix).
 ///
 /// Values that print shortened, or with any other mask, are not detected, and share a key.
 ///
@@ -68,7 +77,8 @@ use crate::types::key::{Fault, KeyBuilder, MAX_KEY_BYTES};
 /// }
 /// # async fn count(_: &str) -> Result<(), LockError> { Ok(()) }
 ///
-/// assert_eq!(stock("TEE/M").to_string(), "stock:TEE%2FM");
+/// assert_eq!(stock("TEE/M").as_str()?, "stock:TEE%2FM");
+/// # Ok::<(), LockError>(())
 /// ```
 #[macro_export]
 macro_rules! lock_key {
@@ -83,6 +93,22 @@ macro_rules! lock_key {
 ///
 /// Creating a key never fails. A call that uses an invalid key fails with
 /// [`InvalidKey`](crate::LockErrorKind::InvalidKey).
+///
+/// Keys are compared, sorted and hashed by their text, however they were created. An invalid key
+/// equals no valid key. To log a key, use `Debug`, which prints its text or its fault.
+///
+/// # Keys do not nest
+///
+/// A placeholder would encode a key a second time: `"<key>"` would lock `stock%3AA1`, which does
+/// not exclude `stock:A1`. Write `key = key`, or put all the values in one template.
+///
+/// `Key` therefore has no `Display`, so `<key>`, `key_part(key)` and `format!("{key}")` do not
+/// compile. Nor does `<key:?>`, even behind references and pointers, or in an `Option`, an array or
+/// a `Vec`. The compiler cannot detect:
+///
+/// - `<x:?>` if `x` has a generic or `dyn` type, or holds the key in any other type, such as a
+///   struct or a tuple;
+/// - a key that has become text, through [`as_str`](Self::as_str) or `format!("{key:?}")`.
 #[derive(Clone)]
 pub struct Key(KeyBuilder);
 
@@ -93,8 +119,9 @@ impl Key {
     /// use [`lock_key!`]: `Key::verbatim(format!("stock:{sku}"))` and the template `"stock:<sku>"`
     /// are **different locks** if `sku` needs encoding, as `TEE/M` does.
     ///
-    /// The key is invalid if it is empty, longer than [`MAX_KEY_BYTES`] or a `serde_json::Value`
-    /// that is `null` or `""`. An empty value inside a longer text is not detected.
+    /// The key is invalid if it is empty, longer than [`MAX_KEY_BYTES`](crate::MAX_KEY_BYTES) or a
+    /// `serde_json::Value` that is `null` or `""`. An empty value inside a longer text is not
+    /// detected.
     ///
     /// # Examples
     ///
@@ -102,38 +129,79 @@ impl Key {
     /// use lock_runtime::Key;
     ///
     /// let name_from_config = String::from("shop:eu/import");
-    /// assert_eq!(Key::verbatim(&name_from_config).to_string(), "shop:eu/import");
+    /// assert_eq!(Key::verbatim(&name_from_config).as_str()?, "shop:eu/import");
+    /// # Ok::<(), lock_runtime::LockError>(())
     /// ```
     #[must_use]
     pub fn verbatim(text: impl fmt::Display) -> Self {
         Self(KeyBuilder::from_display(&text))
     }
+
+    /// Returns the text of the key, without the manager's prefix.
+    ///
+    /// Never put it [in a placeholder](Self#keys-do-not-nest) of a new key.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`InvalidKey`](crate::LockErrorKind::InvalidKey) error if the key is invalid. Only
+    /// a call that locks the key can tell whether it repeats the manager's prefix.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_runtime::lock_key;
+    ///
+    /// let stock = |sku: &str| lock_key!("stock:<sku>");
+    /// assert_eq!(stock("A1").as_str()?, "stock:A1");
+    /// assert!(stock("").as_str().is_err());
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
+    pub fn as_str(&self) -> Result<&str, LockError> {
+        const SITE: CallSite = CallSite::inside("(not locked)", || "lock_runtime::Key::as_str");
+        let error = |fault| LockError::invalid_key(LockName::new(self.0.excerpt(), SITE), fault);
+        self.0.fault().map(error).map_or(Ok(self.0.text()), Err)
+    }
+
+    /// Returns what the comparisons use. The text of an invalid key can be that of a valid one.
+    fn identity(&self) -> (&str, bool) {
+        (self.0.text(), self.0.fault().is_some())
+    }
 }
 
-/// Prints the key without the manager's prefix.
-///
-/// An invalid key prints its fault, padded to more than [`MAX_KEY_BYTES`], so that a key that is
-/// made from this text is invalid too.
-impl fmt::Display for Key {
+// `<x:?>` can print a key that is a field of `x`, so the output for a valid key is part of stored
+// keys and must not change. For an invalid key, the mask makes that outer key invalid too.
+impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.fault() {
-            None => f.pad(self.0.text()),
-            Some(fault) => {
-                let cause = format!("(invalid key: {fault})");
-                write!(f, "{cause:.<width$}", width = MAX_KEY_BYTES + 1)
-            }
+            None => f.debug_tuple("Key").field(&self.0.text()).finish(),
+            Some(fault) => write!(f, "Key {{ .. }} (invalid: {fault})"),
         }
     }
 }
 
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut tuple = f.debug_tuple("Key");
-        tuple.field(&self.0.text());
-        if let Some(fault) = self.0.fault() {
-            tuple.field(&fault);
-        }
-        tuple.finish()
+impl PartialEq for Key {
+    fn eq(&self, other: &Self) -> bool {
+        self.identity() == other.identity()
+    }
+}
+
+impl Eq for Key {}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Key {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.identity().cmp(&other.identity())
+    }
+}
+
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.identity().hash(state);
     }
 }
 
@@ -143,94 +211,154 @@ pub fn built_key(builder: KeyBuilder) -> Key {
     Key(builder)
 }
 
-/// A [`Key`], a `&'static str`, or a reference to either.
+/// A value that names a lock: a [`Key`], a `&'static str`, or a reference to either.
 ///
-/// A borrowed `&str` gets a lifetime error, which cannot be customized. For a local variable, the
-/// compiler shows the bound, so the name carries the advice.
+/// [`lock`](crate::LockManager::lock), [`lock_all`](crate::LockManager::lock_all) and the
+/// attribute's `key = EXPR` accept these types. The trait is sealed, so use it only as a bound.
+///
+/// Other text must state whether its values are percent-encoded, because the two forms are
+/// different locks:
+///
+/// | You have | Write |
+/// |---|---|
+/// | The values of a new key | [`lock_key!("order:<id>")`](crate::lock_key) |
+/// | The text of a deployed key, such as a `String` | [`Key::verbatim(&value)`](Key::verbatim) |
+/// | A borrowed `&str`, which gets a lifetime error such as E0521 or E0597 | `Key::verbatim(name)`. The template `"<name>"` would encode the text, and name another lock. |
+/// | An `impl Into<String>`, or your own type that converts to the key | `Key::verbatim(Into::<String>::into(value))`, because its `Display` text may differ |
+/// | A `Key` behind a pointer, such as an `Arc<Key>` | `&*value` |
+///
+/// Replacing `format!` with `lock_key!` changes the keys whose values need encoding, and forgets
+/// their retained work. First stop all processes that lock them, and let that retention end.
+///
+/// # Examples
+///
+/// ```
+/// use lock_runtime::{IntoKey, LockManager, LockRequest, lock_key};
+/// use std::time::Duration;
+///
+/// fn request(locks: &LockManager, key: impl IntoKey) -> LockRequest {
+///     locks.lock(key, Duration::from_secs(30)).wait(Duration::from_secs(2))
+/// }
+///
+/// # fn example(locks: &LockManager, id: u64) {
+/// let sweep = request(locks, "sweep");
+/// let order = request(locks, lock_key!("order:<id>"));
+/// # }
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     label = "expected a `Key`, a `&Key` or a `&'static str`",
     note = "for a key that is already deployed, write `Key::verbatim(&value)`, which keeps its text",
-    note = "if you passed your own type to `lock` or `lock_all`, write `Key::verbatim(String::from(value))` instead, because its `Display` text may differ",
+    note = "if the deployed key is the result of `Into<String>`, write `Key::verbatim(Into::<String>::into(value))` instead, because the `Display` text may differ",
+    note = "for a `Key` behind a pointer such as `Arc`, dereference it, as in `&*value`",
     note = "for a new key, write a template, as in `lock_key!(\"order:<id>\")`",
     note = "replacing `format!` with `lock_key!` changes the keys whose values need percent-encoding, and forgets their retained work: first stop all processes that lock them, and let that retention end"
 )]
-pub trait KeyOrStaticStrElseUseKeyVerbatim {
-    /// Copies the key.
-    fn redis_lock_copy(&self) -> KeyBuilder;
+pub trait IntoKey: Sealed {}
 
+// Otherwise the compiler says that the trait is implemented for `&str`, without the lifetime.
+#[diagnostic::do_not_recommend]
+impl IntoKey for Key {}
+#[diagnostic::do_not_recommend]
+impl IntoKey for &'static str {}
+#[diagnostic::do_not_recommend]
+impl<K: IntoKey> IntoKey for &K {}
+
+/// The method of [`IntoKey`]. Other crates cannot name this trait.
+pub trait Sealed: Clone {
     /// Returns the key, without a copy if it is owned.
-    fn redis_lock_take(self) -> KeyBuilder
-    where
-        Self: Sized,
-    {
-        self.redis_lock_copy()
-    }
+    fn redis_lock_take(self) -> KeyBuilder;
 }
 
-#[diagnostic::do_not_recommend]
-impl KeyOrStaticStrElseUseKeyVerbatim for Key {
-    fn redis_lock_copy(&self) -> KeyBuilder {
-        self.0.clone()
-    }
-
+impl Sealed for Key {
     fn redis_lock_take(self) -> KeyBuilder {
         self.0
     }
 }
 
-#[diagnostic::do_not_recommend]
-impl KeyOrStaticStrElseUseKeyVerbatim for &'static str {
-    fn redis_lock_copy(&self) -> KeyBuilder {
+impl Sealed for &'static str {
+    fn redis_lock_take(self) -> KeyBuilder {
         KeyBuilder::from_constant(self)
     }
 }
 
-#[diagnostic::do_not_recommend]
-impl<K: KeyOrStaticStrElseUseKeyVerbatim> KeyOrStaticStrElseUseKeyVerbatim for &K {
-    fn redis_lock_copy(&self) -> KeyBuilder {
-        K::redis_lock_copy(self)
+impl<K: Sealed> Sealed for &K {
+    fn redis_lock_take(self) -> KeyBuilder {
+        K::clone(self).redis_lock_take()
     }
 }
 
-/// Evaluates `key = EXPR` for a variable or a field, which stays usable.
-pub fn borrowed_key<K: KeyOrStaticStrElseUseKeyVerbatim + ?Sized>(key: &K) -> KeyBuilder {
-    key.redis_lock_copy().reject_blank()
-}
-
-/// Evaluates `key = EXPR` for a temporary.
-pub fn owned_key(key: impl KeyOrStaticStrElseUseKeyVerbatim) -> KeyBuilder {
+/// Evaluates `key = EXPR`.
+pub fn key_expression(key: impl IntoKey) -> KeyBuilder {
     key.redis_lock_take().reject_blank()
 }
 
-/// A [`Key`], or anything that dereferences to a `Key` or a `str`.
+/// A value that names an existing lock: a [`Key`], a `str`, or anything that dereferences to either.
 ///
-/// The compiler infers `Via`, the chain of dereferences. Without it, the implementations would
-/// overlap.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` does not name a lock",
-    label = "expected a `Key` or a `&str`"
-)]
+/// [`inspect`](crate::LockManager::inspect) and [`remove`](crate::LockManager::remove) accept these
+/// types. Unlike [`IntoKey`], this includes borrowed text, because keys come from errors, listings
+/// and other clients. The text is used unchanged.
+///
+/// The compiler infers `Via`, the chain of dereferences. Use this trait only as a bound.
 pub trait KeyOrStr<Via> {
-    /// Returns the text, or the fault of an invalid key and the text to name in the error.
-    fn to_text(&self) -> Result<String, (String, Fault)>;
+    #[doc(hidden)]
+    fn redis_lock_text(&self) -> Result<&str, LockError>;
 }
 
 impl KeyOrStr<()> for Key {
-    fn to_text(&self) -> Result<String, (String, Fault)> {
-        self.0.clone().validate()
+    fn redis_lock_text(&self) -> Result<&str, LockError> {
+        self.as_str()
     }
 }
 
 impl KeyOrStr<()> for str {
-    fn to_text(&self) -> Result<String, (String, Fault)> {
-        Ok(self.to_owned())
+    fn redis_lock_text(&self) -> Result<&str, LockError> {
+        Ok(self)
     }
 }
 
-#[diagnostic::do_not_recommend]
 impl<Via, P: Deref<Target: KeyOrStr<Via>> + ?Sized> KeyOrStr<(Via,)> for P {
-    fn to_text(&self) -> Result<String, (String, Fault)> {
-        P::Target::to_text(self)
+    fn redis_lock_text(&self) -> Result<&str, LockError> {
+        P::Target::redis_lock_text(self)
     }
 }
+
+/// Rejects the value of `<x:?>` if it is or contains a [`Key`].
+///
+/// A bound cannot exclude a type, so the generated code calls `(&x).redis_lock_debug()`. Method
+/// lookup prefers this trait to [`AllowDebug`], which needs one more borrow. The compiler infers
+/// `Via`, the path to the key. Without it, the implementations would overlap.
+pub trait RejectKey<Via> {
+    /// Never compiles.
+    fn redis_lock_debug(&self) -> &Self
+    where
+        Self: NotAKey,
+    {
+        self
+    }
+}
+
+impl RejectKey<()> for Key {}
+impl<Via, P: Deref<Target: RejectKey<Via>> + ?Sized> RejectKey<(Via,)> for P {}
+impl<Via, T: RejectKey<Via>> RejectKey<[Via; 1]> for Option<T> {}
+impl<Via, T: RejectKey<Via>> RejectKey<[Via; 1]> for [T] {}
+impl<Via, T: RejectKey<Via>, const N: usize> RejectKey<[Via; 1]> for [T; N] {}
+
+/// Has no implementations. It carries the message of [`RejectKey`].
+#[diagnostic::on_unimplemented(
+    message = "a `Key` cannot be part of another key, because it would be encoded twice and name a different lock",
+    note = "write `key = key`, or `key = key, for key in &keys` for several, or put all the values in one template. If the old key is deployed, first stop all processes that lock it",
+    note = "if this value holds no `Key`, its type is not known yet: give its variable a type annotation"
+)]
+pub trait NotAKey {}
+
+/// Accepts every value that [`RejectKey`] does not match.
+pub trait AllowDebug: Copy {
+    /// Returns the reference.
+    #[must_use]
+    fn redis_lock_debug(&mut self) -> Self {
+        *self
+    }
+}
+
+impl<T: ?Sized> AllowDebug for &T {}

@@ -29,7 +29,7 @@ pub use transaction::{
     infer_type, is_borrowed_transaction, is_borrowed_transaction_type, with_transaction,
 };
 
-pub use crate::api::key::{borrowed_key, built_key, owned_key};
+pub use crate::api::key::{AllowDebug, RejectKey, built_key, key_expression};
 use crate::api::request::LockRequest;
 pub use crate::types::call_site::CallSite as Site;
 use crate::types::error::LockError;

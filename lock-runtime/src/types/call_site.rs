@@ -50,7 +50,9 @@ impl CallSite {
         }
     }
 
-    pub(crate) fn template(&self) -> &'static str {
+    /// Returns the key template.
+    #[must_use]
+    pub fn template(&self) -> &'static str {
         self.template
     }
 

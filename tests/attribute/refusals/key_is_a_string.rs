@@ -19,7 +19,6 @@ async fn number(id: u64) -> Result<(), LockError> {
 fn blocks(locks: &LockManager, name: String, names: Vec<String>) {
     locks.lock(&name, TTL);
     locks.lock_all(names, TTL);
-    locks.inspect(7);
 }
 
 fn main() {}

@@ -106,8 +106,8 @@ async fn stacked(customer: u64, id: u64) -> Result<u64, LockError> {
 async fn with_key_macro(locks: &LockManager, customer: u64, id: u64) -> Result<u64, LockError> {
     let order = load(id).await?;
     let key = lock_key!("order:<order.id>:<order.cents.pow(2)>");
-    let text = key.clone().to_string();
-    let request = locks.lock(lock_key!("text:<text>"), Duration::from_secs(1));
+    let length = key.clone().as_str()?.len();
+    let request = locks.lock(lock_key!("length:<length>"), Duration::from_secs(1));
     Ok(request.run(load(order.id)).await?.cents + customer)
 }
 

@@ -326,7 +326,7 @@ async fn a_cancellable_body_is_not_polled_after_its_lease_expired_in_a_suspensio
         cx.waker().wake_by_ref();
         Poll::<Result<(), LockError>>::Pending
     });
-    let mut key = KeyBuilder::new(&SITE);
+    let mut key = KeyBuilder::for_template(SITE.template());
     key.literal("order:1");
     let mut call = Call::new(
         request(&SITE, key, TTL).on_lost(crate::OnLost::Cancel),

@@ -102,7 +102,7 @@ impl LockErrorBuilder {
 
     /// Sets [`LockError::key_fault`], replacing any other cause.
     pub fn key_fault(mut self, fault: KeyFault) -> Self {
-        self.details.cause = Some(Cause::Key(fault));
+        self.details.cause = Some(Cause::Key(fault.into()));
         self
     }
 

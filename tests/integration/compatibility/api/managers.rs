@@ -7,8 +7,9 @@ use std::rc::Rc;
 
 use lock_runtime::redis::aio::ConnectionLike;
 use lock_runtime::{
-    Credentials, Faults, Key, Listing, LockError, LockManager, LockManagerBuilder, LockRequest,
-    Snapshot, StoredLock, Tls, Topology, Unfinished, lock_key, redis, set_global_manager,
+    Credentials, Faults, IntoKey, Key, Listing, LockError, LockManager, LockManagerBuilder,
+    LockRequest, Snapshot, StoredLock, Tls, Topology, Unfinished, lock_key, redis,
+    set_global_manager,
 };
 
 use super::{T, sends, spawns};
@@ -18,7 +19,8 @@ fn managers(
     text: &str,
     into: impl Into<String> + Copy,
     display: impl std::fmt::Display,
-    keys: impl IntoIterator<Item = Key>,
+    any_key: impl IntoKey,
+    keys: impl IntoIterator<Item = impl IntoKey>,
 ) {
     sends::<Result<LockManager, LockError>>(LockManager::connect(text));
     spawns::<Result<LockManager, LockError>>(LockManager::from_env());
@@ -31,6 +33,8 @@ fn managers(
     let _: LockRequest = locks.lock("a", T);
     let _: LockRequest = locks.lock(&key, T);
     let _: LockRequest = locks.lock(lock_key!("a:<text>"), T);
+    let _: LockRequest = locks.lock(&any_key, T);
+    let _: LockRequest = locks.lock(any_key, T);
     let _: LockRequest = locks.lock_all(keys, T);
     sends::<u8>(locks.scope(async { 1u8 }));
     let _ = async {
@@ -42,6 +46,7 @@ fn managers(
     let _: Listing = locks.list(into);
     sends::<Result<Option<StoredLock>, LockError>>(locks.inspect(text));
     sends::<Result<bool, LockError>>(locks.remove(text, text));
+    let _: Result<&str, LockError> = key.as_str();
     sends::<Result<Option<StoredLock>, LockError>>(locks.inspect(&key));
     sends::<Result<bool, LockError>>(locks.remove(key, text));
     sends::<Result<(), Unfinished>>(locks.shutdown(T));

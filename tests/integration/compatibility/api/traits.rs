@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use lock_runtime::{
-    Credentials, Faults, FromLockError, HeldLock, Holder, KeyFault, Lease, Listing, LockError,
+    Credentials, Faults, FromLockError, HeldLock, Holder, Key, KeyFault, Lease, Listing, LockError,
     LockErrorBuilder, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, LockRequest,
     Locks, MAX_KEY_BYTES, MAX_KEYS, OnDrop, OptionFault, ReleaseOutcome, Server, ServerRole,
     Snapshot, StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology,
@@ -39,6 +39,7 @@ have!(
     LockErrorKind, OnDrop, OptionFault, ReleaseOutcome, ServerRole, StoreErrorKind, TopologyKind
     => [Copy + Clone + PartialEq + Eq + UnwindSafe + RefUnwindSafe]
 );
+have!(Key => [Debug + Clone + Eq + Ord + Hash + Send + Sync + Unpin + 'static]);
 have!(Credentials => [UnwindSafe + RefUnwindSafe]);
 have!(KeyFault, LockErrorKind, OptionFault, ServerRole, StoreErrorKind, TopologyKind => [Hash]);
 have!(KeyFault, LockError, OptionFault, StoreError, Unfinished => [Error + Display]);

@@ -116,8 +116,7 @@ async fn invalid_key_message_names_the_empty_placeholder() {
         error.to_string(),
         "lock \"lock:order:\" (template \"order:<id>\", function lock::api::errors::messages::pay) has no valid key: \
          <id> has no value: it is empty, blank, `None`, \
-         or a JSON field that is missing or null; check it before the call. If it prints a mask, such as \
-         `[REDACTED]` or `{ .. }`, use an id or a keyed hash instead"
+         or a JSON field that is missing or null; check it before the call"
     );
 }
 
