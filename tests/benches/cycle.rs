@@ -26,10 +26,11 @@ type Result<T = (), E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// The last recorded instruction counts per acquire-and-release cycle, measured with rustc 1.100,
 /// x86-64, glibc 2.36, the `metrics` feature enabled and no metrics recorder installed.
-const RECORDED: [(Cycle, u64); 3] = [
+const RECORDED: [(Cycle, u64); 4] = [
     (Cycle::Attribute, 12_996),
     (Cycle::Background, 12_216),
     (Cycle::Guard, 10_922),
+    (Cycle::Layer, 16_000),
 ];
 /// The number of acquire-and-release cycles to measure. It is large enough to average out the
 /// growth of the in-memory backend's hash tables.
@@ -44,6 +45,7 @@ enum Cycle {
     Attribute,
     Background,
     Guard,
+    Layer,
 }
 
 impl Cycle {
@@ -52,6 +54,7 @@ impl Cycle {
             Self::Attribute => "attribute",
             Self::Background => "attribute, release = background",
             Self::Guard => "guard API",
+            Self::Layer => "attribute, in a request under the layer",
         }
     }
 }
@@ -68,6 +71,7 @@ async fn pay_order_in_background(locks: &LockManager, order_id: u64) -> Result<u
 
 async fn run_cycles(cycle: Cycle, cycles: u64) -> Result<(), LockError> {
     let locks = LockManager::in_memory();
+    let layer = locks.layer().finish_on_cancel().give_up_after(TTL);
     for order_id in 0..cycles {
         match cycle {
             Cycle::Attribute => drop(pay_order(&locks, order_id).await?),
@@ -78,6 +82,11 @@ async fn run_cycles(cycle: Cycle, cycles: u64) -> Result<(), LockError> {
                     .acquire(OnDrop::Release)
                     .await?;
                 guard.release().await;
+            }
+            Cycle::Layer => {
+                let locks = locks.clone();
+                let handler = async move { pay_order(&locks, order_id).await };
+                layer.protect(handler).await?;
             }
         }
     }
