@@ -1,7 +1,7 @@
 //! What a reply proves if an earlier request with the same token may have been executed.
 
 use super::*;
-use crate::backend::Settled;
+use crate::backend::{HandoffReply, Settled};
 
 /// Leaves its request in doubt, on a connection that stays open.
 const PROXY_TIMEOUT: Step = Replies("-ERR proxy timeout");

@@ -6,6 +6,7 @@ use futures_util::future::select;
 use super::*;
 use crate::backend::redis::replay::LoggedRelease;
 use crate::client::hooks::ServerObserver as _;
+use crate::waiting::turn::Follower;
 use crate::waiting::urgency::{Urgency, WaitSpan};
 
 const RETENTION: Duration = Duration::from_mins(10);
