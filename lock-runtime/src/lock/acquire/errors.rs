@@ -1,5 +1,6 @@
 //! The errors of an acquisition.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::types::error::{LockError, LockName, StoreError, StoreErrorKind};
@@ -13,7 +14,7 @@ pub(super) fn busy(
     holder: Option<Box<Holder>>,
 ) -> LockError {
     let keys = &request.target.keys;
-    let name = LockName::new(keys.get(index).map_or_default(|key| &**key), request.site);
+    let name = LockName::new(keys.get(index).map_or_default(Arc::clone), request.site);
     LockError::busy(
         name,
         request.created.elapsed(),
