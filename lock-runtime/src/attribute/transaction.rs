@@ -69,7 +69,7 @@ fn is_transaction(mut name: &str) -> bool {
 /// Records whether the body uses a borrowed transaction.
 #[inline]
 pub fn with_transaction(mut request: LockRequest, is_borrowed: bool) -> LockRequest {
-    request.options.borrows_transaction = is_borrowed;
+    request.borrows_transaction = is_borrowed;
     request
 }
 
