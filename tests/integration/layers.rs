@@ -70,7 +70,11 @@ fn folders_import_only_from_lower_layers() {
         .collect();
     entries.retain(|name| !LAYERS.concat().iter().any(|folder| name == folder));
     entries.sort();
-    assert_eq!(entries, ["bin", "lib.rs"], "add a new folder to LAYERS");
+    assert_eq!(
+        entries,
+        ["bin", "lib.rs", "manual.rs"],
+        "add a new folder to LAYERS"
+    );
 }
 
 #[test]

@@ -206,12 +206,13 @@ fn references_to_the_manual_in_other_files_resolve() {
 /// `.ci/long packaged_docs` checks the rendered pages.
 #[test]
 fn every_page_of_the_manual_is_rendered_and_listed() {
-    let rendered = read("lock-runtime/src/lib.rs");
+    let rendered = read("lock-runtime/src/lib.rs") + &read("lock-runtime/src/manual.rs");
     let front_page = format!("{MANUAL}/crate.md");
     for path in files(MANUAL, "md") {
         let name = path.file_stem().unwrap().display();
         assert!(
-            rendered.contains(&format!("page!(\"{name}\")")),
+            rendered.contains(&format!("page!(\"{name}\")"))
+                || rendered.contains(&format!(" = \"{name}\",\n")),
             "rustdoc does not render {name}.md"
         );
         for index in ["README.md", "README.zh-CN.md", &front_page] {
