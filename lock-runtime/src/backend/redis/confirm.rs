@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join_all};
 
-use super::command::LockCommand;
+use super::command::{LockCommand, Operation};
 use super::{RedisBackend, reply};
 use crate::backend::{InDoubt, LockTarget, SentRequest, Settled, request_id};
 use crate::client::connection::Connection;
@@ -119,7 +119,7 @@ impl RedisBackend {
             token: Arc::clone(&target.token),
             ..*target
         };
-        let check = LockCommand::confirm(&alone);
+        let check = LockCommand::new(&alone, Operation::Confirm);
         // It changes nothing, so it needs no cleanup.
         let reply = self.client.execute(&check, &Unlogged, &[], deadline).await;
         reply::parse_held(reply.map(|reply| reply.value))

@@ -7,7 +7,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use redis::{RedisResult, Value};
 use tokio::time::Instant;
 
-use super::command::LockCommand;
+use super::command::{LockCommand, Operation};
 use super::{RedisBackend, reply};
 use crate::backend::{Extended, InDoubt, LockTarget};
 use crate::client::connection::external::External;
@@ -75,9 +75,10 @@ impl RedisBackend {
         deadline: Deadline,
     ) -> (Result<bool, StoreError>, bool) {
         let in_doubt = InDoubt::default();
+        let request = LockCommand::new(target, Operation::Renew);
         let reply = self
             .client
-            .execute(&LockCommand::renew(target), &in_doubt, &[], deadline)
+            .execute(&request, &in_doubt, &[], deadline)
             .await;
         // These replies leave their attempt in doubt, but it cannot be executed later.
         let is_replied = match &reply {
@@ -102,7 +103,7 @@ pub(super) async fn renew_external(
     let send = |form| {
         let commands = targets
             .iter()
-            .map(|target| LockCommand::renew(target).command(form))
+            .map(|target| LockCommand::new(target, Operation::Renew).command(form))
             .collect();
         let left = deadline.at().saturating_duration_since(Instant::now());
         external.send_all(&keys, commands, Instant::now() + left * 3 / 4)

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 
 use crate::backend::LockTarget;
 use crate::backend::redis::RedisBackend;
-use crate::backend::redis::command::{LockCommand, target_of};
+use crate::backend::redis::command::{LockCommand, Operation, target_of};
 use crate::backend::redis::reply::parse_undo;
 use crate::backend::server_queue_entry::reservation_suffix;
 use crate::client::request_log::Unlogged;
@@ -37,7 +37,7 @@ impl RedisBackend {
             async move {
                 for place in &places {
                     // An entry or a reservation expires soon, so an error must not delay the release.
-                    let withdraw = LockCommand::withdraw(place);
+                    let withdraw = LockCommand::new(place, Operation::Withdraw);
                     self.client
                         .execute(&withdraw, &Unlogged, &[], deadline)
                         .await

@@ -62,7 +62,7 @@ async fn reply_to_a_retry_is_marked_as_a_possible_duplicate() {
     let (mut server, backend) = Scripted::start(one_server).await;
     let target = target("a");
     let sent = InDoubt::default();
-    let asked = backend.execute(LockCommand::set(&target), &sent);
+    let asked = backend.execute(LockCommand::new(&target, Operation::Set), &sent);
     let answer = server.plays(&[Stalls, GRANTS], asked).await;
     assert!(answer.is_ok_and(|answer| answer.maybe_duplicate));
 }
@@ -183,7 +183,7 @@ async fn retry_pause_never_outlasts_the_deadline() {
     let sent = InDoubt::default();
     let _clock = crate::client::tests::hold_clock();
     tokio::time::pause();
-    let command = LockCommand::set(&target);
+    let command = LockCommand::new(&target, Operation::Set);
     let request = backend.client.execute(
         &command,
         &sent,
