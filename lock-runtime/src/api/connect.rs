@@ -14,6 +14,7 @@ use crate::backend::{Backend, ConfigWarning, ConfigWarningKind, StoreFuture};
 use crate::client::config::address::{Address, NOT_TLS_HINT, SentinelAddress, configuration};
 use crate::client::config::{ConnectConfig, ConnectSettings};
 use crate::client::connection::server::Expected;
+use crate::client::router::Router;
 use crate::client::router::cluster::Cluster;
 use crate::client::router::node::{Endpoint, Node};
 use crate::client::router::sentinel::Sentinels;
@@ -46,40 +47,33 @@ pub(crate) fn prepare(
         transport: settings.transport.for_address(&address)?,
         ..settings.clone()
     };
-    let within = settings.connect_timeout;
     let has_tls = address.has_tls();
+    let to_probe = |backends, used| Servers {
+        backends,
+        used,
+        within: settings.connect_timeout,
+        has_tls,
+    };
     let on_login: OnLogin = Arc::new(observe::refresh_failures());
     let hooks = Arc::new(LockHooks::with_server_queue().reporting_logins(&on_login));
-    let backend = match address {
+    let router: Router = match address {
         Address::Quorum(servers) => {
             let backends = quorum(servers, settings, &on_login)?;
             let members = backends
                 .iter()
                 .map(|(_, backend)| Arc::clone(backend) as Arc<dyn Backend>)
                 .collect();
-            let quorum = Quorum::new(members, settings.response_timeout);
-            return Ok((
-                Arc::new(quorum),
-                Servers {
-                    backends,
-                    used: Deployment::QuorumMember,
-                    within,
-                    has_tls,
-                },
-            ));
+            let quorum = Arc::new(Quorum::new(members, settings.response_timeout));
+            return Ok((quorum, to_probe(backends, Deployment::QuorumMember)));
         }
-        Address::Single(server) => standalone(server, settings, hooks),
+        Address::Single(server) => standalone(server, settings, &hooks).into(),
         Address::Cluster(seeds) => {
             let Some(first) = seeds.first() else {
                 return Err(StoreError::no_servers());
             };
             let config = connect_config(first.clone(), settings, &hooks);
             let seeds = seeds.iter().map(|seed| seed.addr().clone()).collect();
-            RedisBackend::new(
-                Cluster::new(seeds, config),
-                hooks,
-                settings.response_timeout,
-            )
+            Cluster::new(seeds, config).into()
         }
         Address::Sentinel(SentinelAddress {
             sentinels,
@@ -103,26 +97,15 @@ pub(crate) fn prepare(
                 .collect();
             let sentinels = Sentinels::new(addresses, name, of_sentinels, Arc::clone(&config));
             let endpoint = Endpoint::SentinelPrimary(Arc::new(sentinels));
-            RedisBackend::new(
-                Node::new(&endpoint, &config, Expected::SentinelPrimary),
-                hooks,
-                settings.response_timeout,
-            )
+            Node::new(&endpoint, &config, Expected::SentinelPrimary).into()
         }
     };
     let used = Deployment::Primary {
         replicated: settings.replicas > 0,
     };
-    let backend = Arc::new(backend);
-    Ok((
-        Arc::clone(&backend) as Arc<dyn Backend>,
-        Servers {
-            backends: vec![(String::new(), backend)],
-            used,
-            within,
-            has_tls,
-        },
-    ))
+    let backend = Arc::new(RedisBackend::new(router, hooks, settings.response_timeout));
+    let servers = to_probe(vec![(String::new(), Arc::clone(&backend))], used);
+    Ok((backend, servers))
 }
 
 /// Creates a backend for each server of a quorum.
@@ -138,7 +121,9 @@ fn quorum(
     let member = |server: ConnectionInfo| {
         let address = server.addr().to_string();
         let hooks = Arc::new(LockHooks::default().reporting_logins(on_login));
-        (address, Arc::new(standalone(server, settings, hooks)))
+        let node = standalone(server, settings, &hooks);
+        let backend = RedisBackend::new(node, hooks, settings.response_timeout);
+        (address, Arc::new(backend))
     };
     Ok(servers.into_iter().map(member).collect())
 }
@@ -261,16 +246,8 @@ fn connect_config(
     Arc::new(config.with_hooks(Arc::<LockHooks>::clone(hooks)))
 }
 
-fn standalone(
-    server: ConnectionInfo,
-    settings: &ConnectSettings,
-    hooks: Arc<LockHooks>,
-) -> RedisBackend {
+fn standalone(server: ConnectionInfo, settings: &ConnectSettings, hooks: &Arc<LockHooks>) -> Node {
     let endpoint = Endpoint::At(server.addr().clone());
-    let node = Node::new(
-        &endpoint,
-        &connect_config(server, settings, &hooks),
-        Expected::Standalone,
-    );
-    RedisBackend::new(node, hooks, settings.response_timeout)
+    let config = connect_config(server, settings, hooks);
+    Node::new(&endpoint, &config, Expected::Standalone)
 }
