@@ -60,7 +60,8 @@ handlers! {
     response_after_headers -> (HeaderMap, Response) = |code| (HeaderMap::new(), status(code).into_response());
     actix_status_alone -> ActixStatus = |code| actix_status(code);
     actix_response -> HttpResponse = |code| HttpResponse::new(actix_status(code));
-    actix_optional_response -> Option<HttpResponse> = |code| Some(HttpResponse::new(actix_status(code)));
+    actix_optional_response -> Option<HttpResponse> = |code| (code != 404).then(|| HttpResponse::new(actix_status(code)));
+    actix_optional_tuple -> Option<(&'static str, ActixStatus)> = |code| (code != 404).then(|| ("text", actix_status(code)));
     actix_status_after_a_body -> (&'static str, ActixStatus) = |code| ("text", actix_status(code));
     actix_status_after_a_response -> (HttpResponse, ActixStatus) = |code| (HttpResponse::Ok().finish(), actix_status(code));
 }

@@ -173,6 +173,22 @@ async fn lock_is_renewed_after_a_nested_call_with_renew() {
     }
 }
 
+/// Nothing polls the request when the job ends.
+#[tokio::test(start_paused = true)]
+async fn lock_is_renewed_after_a_nested_job_has_ended_in_its_own_task() {
+    #[redis_lock(key = "order", ttl = secs(TTL), renew, on_cancel = finish)]
+    async fn job() -> Outcome {
+        work_for(20).await
+    }
+    let service = Service::new();
+    let body = async {
+        assert!(timeout(secs(1), job()).await.is_err());
+        work_for(99).await
+    };
+    service.send(plain(body)).await;
+    assert_eq!(service.freed_at().await, 100);
+}
+
 #[tokio::test(start_paused = true)]
 async fn nested_job_with_renew_keeps_the_lock_after_the_request_is_given_up() {
     #[redis_lock(key = "order", ttl = secs(TTL), renew, on_cancel = finish)]

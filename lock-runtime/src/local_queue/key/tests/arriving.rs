@@ -75,7 +75,8 @@ fn a_newcomer_does_not_preempt_the_head_before_the_first_waiter() {
 fn a_duplicate_checks_a_retained_key_itself_unless_the_retention_could_end_first() {
     let mut key = Key::new();
     let head = key.head(waiting());
-    let holder = Holder::retained(granted_lease(TTL).token.as_str(), TIMEOUT * 2);
+    let token = crate::types::token::Token::nil().another().unwrap();
+    let holder = Holder::retained(token.as_str(), TIMEOUT * 2);
     drop(key.queue.on_held(head, Some(&holder), true, key.now));
     drop(key.queue.on_sleep(head, None, key.now));
     let duplicate = || Caller {
