@@ -127,7 +127,7 @@ fn verify(naive: &Timeline, locked: &Timeline) -> Result {
     out(
         "OK: with a plain DEL, A deleted B's lock and C ran concurrently with B.\n\
          With #[redis_lock], A left B's lock intact and C waited for B.\n\
-         In both runs A outlived its lease and overlapped with B. Use a longer ttl or `renew` to avoid that.",
+         In both runs A outlived its lease and overlapped with B. Use a longer ttl or `max_hold` to avoid that.",
     );
     Ok(())
 }

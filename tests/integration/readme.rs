@@ -623,7 +623,8 @@ async fn readme_example_finishes_a_payment_after_sigterm_outside_the_workspace()
 /// Guarantee 1. The test is the payment gateway, which has received a charge and never replies.
 #[tokio::test]
 async fn readme_example_keeps_the_lock_of_a_payment_that_the_exit_cuts_off_outside_the_workspace() {
-    const PLACEHOLDER: &str = "async fn charge(_order_id: u64) -> Result<(), AppError> { Ok(()) }";
+    const PLACEHOLDER: &str =
+        "async fn charge(_order_id: u64) -> Result<(), AppError> {\n    Ok(())\n}";
     let gateway = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let charge = format!(
         r#"async fn charge(_order_id: u64) -> Result<(), AppError> {{

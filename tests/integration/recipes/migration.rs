@@ -1,4 +1,4 @@
-#[lock_runtime::redis_lock(key = "order:<id>", ttl = "30s", renew, max_hold = "2m", on_cancel = finish)]
+#[lock_runtime::redis_lock(key = "order:<id>", ttl = "30s", max_hold = "2m", on_cancel = finish)]
 async fn sync_order(id: u64) -> anyhow::Result<()> {
     copy_to_warehouse(id).await
 }

@@ -5,10 +5,12 @@ async fn request_rebuild(site: &Site) -> anyhow::Result<()> {
     rebuild_up_to(site, wanted).await
 }
 
-#[redis_lock(key = "rebuild:<site.id>", ttl = "30s", renew, max_hold = "20m", on_lost = cancel, wait = "1h")]
+#[redis_lock(key = "rebuild:<site.id>", ttl = "30s", max_hold = "20m", on_lost = cancel,
+             wait = "1h")]
 async fn rebuild_up_to(site: &Site, wanted: u64) -> anyhow::Result<()> {
     if site.built_version().await? < wanted {
-        let version = site.version().await?; // before the work, so that a later request causes another run
+        // Read this before the work, so that a later request causes another run.
+        let version = site.version().await?;
         site.rebuild().await?;
         site.set_built_version(version).await?;
     }

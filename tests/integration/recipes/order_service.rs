@@ -1,4 +1,4 @@
-#[redis_lock(key = order_key(order_id), ttl = "30s", renew, max_hold = "2m", or_else = refuse)]
+#[redis_lock(key = order_key(order_id), ttl = "30s", max_hold = "2m", or_else = refuse)]
 async fn cancel_order(State(shop): State<Shop>, Path(order_id): Path<u64>) -> Response {
     let cancelled = shop.cancel(order_id).await;
     cancelled.map(|()| StatusCode::NO_CONTENT).into_response()
@@ -9,7 +9,6 @@ impl Shop {
         key = "stock:<self.warehouse>:<sku>",
         ttl = "5s",
         wait = "10s",
-        renew,
         max_hold = "2m"
     )]
     async fn buy(&self, sku: &str) -> Result<Receipt, AppError> {

@@ -4,16 +4,23 @@ use tokio::net::TcpListener;
 
 /// Locks in memory, or on Redis if `TEST_LOCKS_URL` is set.
 async fn test_locks() -> LockManager {
-    let Ok(url) = std::env::var("TEST_LOCKS_URL") else { return LockManager::in_memory() };
+    let Ok(url) = std::env::var("TEST_LOCKS_URL") else {
+        return LockManager::in_memory();
+    };
     let random = RandomState::new().hash_one(()); // keys can remain from an earlier run
-    LockManager::builder().prefix(format!("test:{random}:")).connect(&url).await.unwrap()
+    LockManager::builder()
+        .prefix(format!("test:{random}:"))
+        .connect(&url)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
 async fn calls_a_function() {
-    test_locks().await.scope(async {
+    let test = async {
         ship_order(1).await.unwrap(); // your existing test
-    }).await;
+    };
+    test_locks().await.scope(test).await;
 }
 
 #[tokio::test]
