@@ -30,7 +30,7 @@ pub(super) const LAYER_ADVICE: &str = "`finish_on_cancel()` cannot prevent a can
      timeout middleware outside it, and check the handler for `timeout`, `select!` and `try_join`";
 
 const ADD_LAYER: &str = "To let the work finish and free the key, add `locks.layer().finish_on_cancel()` to a web service";
-const RENEW: &str = "Work that can then outlast its ttl also needs `renew` and `max_hold`";
+const RENEW: &str = "Work that can then outlast its ttl also needs `max_hold`";
 const JOIN_ALL: &str =
     "Replace `try_join` with `join_all`, because a retried `try_join` can stay `Busy`";
 const LET_OUTER_FINISH: &str = "The locked function or request around it was dropped, so let that one finish, unless it is an endless loop";
