@@ -11,7 +11,7 @@
 # redis-7.0 is the redis-server on the PATH (7.0 on Debian 12), which the TLS tests always use. The other servers are
 # installed from conda-forge into the build directory. Needs Linux on x86-64 and micromamba.
 #
-# Kvrocks lacks much of what the other tests need, so it always runs tests/lock/topologies/kvrocks.rs and nothing else.
+# Kvrocks lacks much of what the other tests need, so it always runs tests/lock/connections/kvrocks.rs and nothing else.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -27,7 +27,10 @@ all="redis-6.2 redis-7.0 redis-7.4 redis-8.8 valkey-9.0 valkey-9.1 kvrocks"
 # These tests cover every command that the runtime sends, its replies and the ACL rules.
 fast=(conformance wire own_reply wait_queue native_release tracking_table cut_characters acl harness:: tables::)
 
-names="" words=() at_once=1 tests=(tests/run.sh --exclude model --test lock --test integration --test lua)
+names="" words=() at_once=1 tests=(tests/run.sh --exclude model)
+for target in api connections contention lifecycle modes outages safety topologies integration lua; do
+    tests+=(--test "$target")
+done
 while [ $# -gt 0 ]; do
     case $1 in
         --fast) words=("${fast[@]}") ;;

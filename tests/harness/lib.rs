@@ -6,6 +6,8 @@
 //! - [`quorum`]: independent servers for Redlock
 //! - [`tls`]: certificates and TLS settings for servers
 //! - [`proxy`]: a TCP proxy that delays, drops or forges messages and cuts connections
+//! - [`known_proxies`] and [`twemproxy`]: doubles of Redis proxies, and a real one
+//! - [`acl`]: the ACL users of the manual
 //! - [`slow_server`]: a proxy that limits a server's capacity
 //! - [`availability`]: compares the library with a hand-written lock under a fixed load while a
 //!   server fails
@@ -19,6 +21,9 @@
 //! - [`measure`]: medians, ratios and tables
 //! - [`process`]: controls child processes and runs a test in a separate process
 //! - [`managers`]: managers for the Redis and in-memory backends
+//! - [`locks`]: shorthands for acquiring locks
+//! - [`conformance`]: the checks that every backend and topology must pass
+//! - [`fairness`]: busy processes that compete for one key
 //! - [`clock`]: real-time timers that keep running while tokio's clock is paused
 //! - [`stopwatch`]: measures time without the stalls of a busy machine
 //!
@@ -36,6 +41,7 @@ use std::time::{Duration, Instant};
 
 pub use tempfile::TempDir;
 
+pub mod acl;
 pub mod availability;
 pub mod bystanders;
 pub mod call_log;
@@ -43,10 +49,14 @@ pub mod calls;
 pub mod clients;
 pub mod clock;
 pub mod cluster;
+pub mod conformance;
 mod error_proxy;
 pub mod events;
+pub mod fairness;
 mod feed;
 pub mod history;
+pub mod known_proxies;
+pub mod locks;
 pub mod managers;
 pub mod measure;
 pub mod monitor;
@@ -65,6 +75,7 @@ pub mod stopwatch;
 #[cfg(target_os = "linux")]
 pub mod thread_limit;
 pub mod tls;
+pub mod twemproxy;
 
 /// Compiles the manual's examples as doctests. `integration/readme.rs` checks that no page is
 /// missing.

@@ -526,3 +526,16 @@ pub fn url_of_scripted(sentinels: &[ScriptedSentinel]) -> String {
         .collect();
     format!("redis+sentinel://{}/{NAME}", ports.join(","))
 }
+
+/// Starts a primary and a synchronized replica.
+pub async fn start_with_replica() -> (RedisServer, RedisServer) {
+    let primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await;
+    let port = primary.port().to_string();
+    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await;
+    eventually("the replica is synchronized", PATIENCE * 3, async || {
+        is_synchronized(&replica).await
+    })
+    .await;
+    wait_for_replicas(&primary, 1).await;
+    (primary, replica)
+}

@@ -181,7 +181,7 @@ fn tests_of_a_missing_optional_program_are_left_out_and_named_last() {
     machine.remove(OPTIONAL);
     for (line, status, arguments) in [
         (r#""$0""#, 0, "--no-fail-fast --"),
-        (r#""$0" --test lock -- wait"#, 0, "--test lock -- wait"),
+        (r#""$0" --test modes -- wait"#, 0, "--test modes -- wait"),
         (r#"STATUS=101 "$0""#, 101, "--no-fail-fast --"),
     ] {
         let run = machine.run(&format!("{line} 2>&1"));

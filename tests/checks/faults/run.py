@@ -21,18 +21,19 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 SOURCE = Path("lock-runtime/src")
-# `tests/run.sh --lib` would also rebuild every library that depends on the runtime.
-SUITES = {
-    "unit": ["cargo", "test", "--locked", "-p", "lock-runtime", "--lib"],
-    "lock": ["tests/run.sh", "--test", "lock"],
-}
+SUITES = ("unit", "lock")
+# The Cargo target of the suite `unit`. The suite `lock` has a target for each area.
+UNIT_TARGET = "lock_runtime"
 # Speeds up the rebuilds, and leaves the profile of the dependencies as it is.
-NO_DEBUG_INFO = [f"--config=profile.dev.package.{name}.debug=false" for name in ("lock-runtime", "tests")]
+NO_DEBUG_INFO = [
+    f"--config=profile.dev.package.{name}.debug=false" for name in ("lock-runtime", "tests", "lock-tests", "lifecycle-tests")
+]
+BUILD_ONLY = ["--no-run", "--message-format=json-render-diagnostics"]
+# As in tests/run.sh, five tests share a core. Eight fit within 1,024 open files.
+TEST_THREADS = min(5 * (os.cpu_count() or 1), 8)
 TEST_SECONDS = 300
 # A test can fail once because the machine is busy, so a fault counts as caught only if the failure repeats.
 RUNS_WITH_FAULT = 2
-# The name of the Cargo target that holds the tests of each suite.
-TARGETS = {"unit": "lock_runtime", "lock": "lock"}
 
 
 class CheckError(Exception):
@@ -57,6 +58,41 @@ class Fault:
         if (count := text.count(self.old)) != 1:
             raise CheckError(f"{self.name} no longer applies: its text occurs {count} times in {self.file}")
         return text.replace(self.old, self.new)
+
+
+@dataclass(frozen=True)
+class Program:
+    """The compiled tests of one Cargo target."""
+
+    path: str
+    package_folder: Path
+
+
+def tests_by_target(faults: list[Fault]) -> dict[str, set[str]]:
+    """In the suite `lock`, the first segment of a test's name is its target, and the rest is its name there."""
+    targets: dict[str, set[str]] = {}
+    for fault in faults:
+        for test in fault.tests:
+            target, _, name = test.partition("::") if fault.suite == "lock" else (UNIT_TARGET, "", test)
+            targets.setdefault(target, set()).add(name)
+    return targets
+
+
+def build_command(target: str) -> list[str]:
+    # `tests/run.sh --lib` would also rebuild every library that depends on the runtime.
+    if target == UNIT_TARGET:
+        return ["cargo", "test", "--locked", "-p", "lock-runtime", "--lib"]
+    return ["tests/run.sh", "--test", target]
+
+
+def programs_in(output: str) -> dict[str, Program]:
+    """Returns the test program of each target that cargo's JSON messages name."""
+    messages = [json.loads(line) for line in output.splitlines() if line.startswith('{"reason"')]
+    return {
+        it["target"]["name"]: Program(it["executable"], Path(it["manifest_path"]).parent)
+        for it in messages
+        if it.get("executable") and it["profile"]["test"]
+    }
 
 
 class Copy:
@@ -95,16 +131,17 @@ class Copy:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(ROOT / name, path)
 
-    def cargo_test(self, suite: str, arguments: list[str], seconds: int | None = None) -> tuple[int, str]:
+    def run(self, command: list[str], folder: Path, seconds: int | None = None) -> tuple[int, str]:
         settings = {
             "CARGO_TARGET_DIR": str(self.build),
             "CARGO_BUILD_BUILD_DIR": str(self.build),
             "CARGO_INCREMENTAL": "1",
             "RUST_BACKTRACE": "0",
+            "RUST_TEST_THREADS": os.environ.get("RUST_TEST_THREADS", str(TEST_THREADS)),
         }
         with subprocess.Popen(
-            [*SUITES[suite], *NO_DEBUG_INFO, *arguments],
-            cwd=self.root,
+            command,
+            cwd=folder,
             env=os.environ | settings,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -120,13 +157,16 @@ class Copy:
                     os.killpg(process.pid, signal.SIGKILL)
         return process.returncode, output
 
-    def expect(self, result: str, suite: str, tests: list[str], runs: int = 1) -> None:
+    def expect(self, result: str, target: str, tests: list[str], runs: int = 1) -> None:
         """Fails unless each test exists and has this result in every run."""
-        status, output = self.cargo_test(suite, ["--no-run"])
+        status, output = self.run([*build_command(target), *NO_DEBUG_INFO, *BUILD_ONLY], self.root)
         if status != 0:
-            raise CheckError(f"the code does not compile\n{output}")
+            diagnostics = [line for line in output.splitlines() if not line.startswith('{"reason"')]
+            raise CheckError("\n".join(["the code does not compile", *diagnostics]))
+        # Runs without cargo, which would check the whole build again each time.
+        program = programs_in(output)[target]
         for run in range(runs):
-            _, output = self.cargo_test(suite, ["--", "--exact", *tests], TEST_SECONDS)
+            _, output = self.run([program.path, "--exact", *tests], program.package_folder, TEST_SECONDS)
             results = dict(re.findall(r"^test (\S+) \.\.\. (\w+)", output, re.MULTILINE))
             wrong = [f"  {test}: {results.get(test, 'not run')}" for test in tests if results.get(test) != result]
             if wrong:
@@ -140,7 +180,8 @@ class Copy:
         title = f"{fault.name} (guarantee {fault.guarantee})"
         try:
             path.write_text(fault.faulty_source(self.root), encoding="utf-8")
-            self.expect("FAILED", fault.suite, fault.tests, RUNS_WITH_FAULT)
+            for target, tests in tests_by_target([fault]).items():
+                self.expect("FAILED", target, sorted(tests), RUNS_WITH_FAULT)
         except CheckError as error:
             print(f"NOT CAUGHT {title}: {error}", flush=True)
             return False
@@ -165,13 +206,11 @@ def not_reusable(folder: str, names: list[str]) -> list[str]:
 
 def check_tests_exist(faults: list[Fault]) -> None:
     """Lists the tests of the checkout. It builds them as .ci/run does, so that nothing is compiled twice there."""
-    output = read_output("tests/run.sh", "--exclude", "model", "--no-run", "--message-format=json-render-diagnostics")
-    messages = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
-    programs = {it["target"]["name"]: it["executable"] for it in messages if it.get("executable") and it["profile"]["test"]}
-    listed = {suite: read_output(programs[name], "--list").splitlines() for suite, name in TARGETS.items()}
-    missing = [
-        f"  {fault.name}: {test}" for fault in faults for test in fault.tests if f"{test}: test" not in listed[fault.suite]
-    ]
+    programs = programs_in(read_output("tests/run.sh", "--exclude", "model", *BUILD_ONLY))
+    missing: list[str] = []
+    for target, tests in tests_by_target(faults).items():
+        listed = read_output(programs[target].path, "--list").splitlines() if target in programs else []
+        missing += [f"  {target}: {test}" for test in sorted(tests) if f"{test}: test" not in listed]
     if missing:
         raise CheckError("\n".join(["these tests do not exist:", *missing]))
 
@@ -200,10 +239,9 @@ def main() -> None:
         print("their tests exist")
         return
     copy = Copy()
-    for suite in SUITES:
-        if tests := sorted({test for fault in faults if fault.suite == suite for test in fault.tests}):
-            print(f"running {len(tests)} tests of the suite `{suite}` without a fault", flush=True)
-            copy.expect("ok", suite, tests)
+    for target, tests in tests_by_target(faults).items():
+        print(f"running {len(tests)} tests of the target `{target}` without a fault", flush=True)
+        copy.expect("ok", target, sorted(tests))
     missed = [fault.name for fault in faults if not copy.catches(fault)]
     print(f"{len(faults) - len(missed)} of {len(faults)} faults caught")
     if missed:

@@ -4,11 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{Key, LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
+use tests::locks::{Backend, backends, two_processes};
 use tests::managers::{both, patient};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{Backend, backends, two_processes};
 
 const TTL: Duration = Duration::from_mins(1);
 

@@ -5,9 +5,8 @@ use std::time::Duration;
 use lock_runtime::{Key, LockError, LockManager};
 use tests::PATIENCE;
 use tests::events::Recorder;
+use tests::locks::two_processes;
 use tests::managers::both;
-
-use crate::support::two_processes;
 
 const TTL: Duration = Duration::from_mins(1);
 

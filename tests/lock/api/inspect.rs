@@ -308,7 +308,7 @@ async fn removing_a_lock_requires_its_token() {
 /// for the holder's body to end, as a waiter in another process would (guarantee 10).
 #[tokio::test]
 async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
-    for crate::support::Backend { locks, server, .. } in crate::support::backends().await {
+    for tests::locks::Backend { locks, server, .. } in tests::locks::backends().await {
         let guard = locks
             .lock("order:1", TTL)
             .acquire(OnDrop::Release)
@@ -350,7 +350,7 @@ async fn name_that_starts_with_the_prefix_keeps_its_meaning() {
         Ok(())
     }
 
-    for backend in crate::support::backends().await {
+    for backend in tests::locks::backends().await {
         check(&backend.locks).await.unwrap();
     }
 }

@@ -10,14 +10,13 @@ use lock_runtime::{
     Key, LockError, LockErrorKind, LockManager, OnDrop, StoreErrorKind, redis_lock,
 };
 use tests::events::Recorder;
+use tests::locks::{TTL, backends, expect_busy, lock_exclusive, two_processes};
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tracing::Instrument as _;
-
-use crate::support::{TTL, backends, expect_busy, lock_exclusive, two_processes};
 
 #[derive(Debug)]
 enum Error {

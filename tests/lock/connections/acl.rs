@@ -1,67 +1,16 @@
 //! The ACL users in `lock-runtime/docs/redis-acl.md` are sufficient on every topology: everything
 //! works and nothing is denied.
 
-use std::collections::HashMap;
-
 use lock_runtime::{LockManagerBuilder, OnDrop, ReleaseOutcome};
+use tests::acl::{acl_under, as_user, assert_nothing_denied, create_user};
 use tests::cluster::{ClusterSet, slot_of};
+use tests::conformance::{Managers, assert_conformance};
+use tests::known_proxies::Double;
 use tests::managers::{patient, patient_connection};
 use tests::quorum::QuorumSet;
 use tests::sentinels::SentinelSet;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::safety::conformance::{Managers, assert_conformance};
-use crate::topologies::known_proxies::Double;
-
-const PAGE: &str = include_str!("../../../lock-runtime/docs/redis-acl.md");
-
-/// Returns the words of the `ACL SETUSER` command under a heading of the page.
-fn acl_under(heading: &str) -> Vec<&'static str> {
-    let (_, section) = PAGE
-        .split_once(&format!("### {heading}\n"))
-        .unwrap_or_else(|| panic!("the page has no heading {heading:?}"));
-    let line = section
-        .lines()
-        .find(|line| line.starts_with("ACL SETUSER "))
-        .expect("an ACL command");
-    line.split_whitespace().collect()
-}
-
-/// Creates the ACL user with the permissions that all topologies need, plus the permissions that
-/// `redis-acl.md` lists under the headings in `more`.
-pub(crate) async fn create_user(servers: &[RedisServer], more: &[&str]) {
-    let common = [
-        "Exclusive locks",
-        "Read locks, semaphores and fencing",
-        "Wait queue",
-    ];
-    let all: Vec<_> = common
-        .iter()
-        .chain(more)
-        .map(|heading| acl_under(heading))
-        .collect();
-    for server in servers {
-        for line in &all {
-            server.call::<()>(line).await;
-        }
-        server.allow_setinfo("locks").await;
-    }
-}
-
-pub(crate) async fn assert_nothing_denied(servers: &[RedisServer]) {
-    for server in servers {
-        let log: Vec<HashMap<String, redis::Value>> = server.call(&["ACL", "LOG"]).await;
-        let denied = log
-            .iter()
-            .map(|entry| format!("{:?} {:?}", entry["object"], entry["client-info"]));
-        assert_eq!(denied.collect::<Vec<_>>(), Vec::<String>::new());
-    }
-}
-
-pub(crate) fn as_user(url: &str) -> String {
-    url.replacen("://", "://locks:password@", 1)
-}
 
 /// Connects two managers with this URL.
 async fn managers(builder: impl Fn() -> LockManagerBuilder, url: &str) -> Managers {
@@ -69,7 +18,7 @@ async fn managers(builder: impl Fn() -> LockManagerBuilder, url: &str) -> Manage
     Managers {
         one: connect().await,
         other: connect().await,
-        _servers: Box::new(()),
+        servers: Box::new(()),
     }
 }
 
@@ -122,7 +71,7 @@ async fn documented_acl_suffices_on_a_user_supplied_connection() {
     let managers = Managers {
         one: on().await,
         other: on().await,
-        _servers: Box::new(()),
+        servers: Box::new(()),
     };
     assert_conformance(&managers).await;
     assert_nothing_denied(&server).await;

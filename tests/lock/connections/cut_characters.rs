@@ -4,11 +4,10 @@
 //! UTF-8.
 
 use lock_runtime::{LockManager, LockManagerBuilder, ReleaseOutcome, StoreErrorKind};
+use tests::locks::{TTL, lock_exclusive};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
-
-use crate::support::{TTL, lock_exclusive};
 
 /// Returns keys with characters of 2, 3 and 4 bytes, shifted so that any length limit cuts them at
 /// each position.

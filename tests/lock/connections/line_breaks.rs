@@ -4,18 +4,10 @@
 //! break arrives as a second reply.
 
 use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::{TTL, TWO_LINES, expect_busy, has_line_break, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
-
-use crate::support::{TTL, expect_busy, lock_exclusive};
-
-/// Its second line is a valid reply.
-pub(crate) const TWO_LINES: &str = "name\r\n+49 30 1234";
-
-pub(crate) fn has_line_break(command: &Command) -> bool {
-    command.words().iter().any(|word| word.contains(TWO_LINES))
-}
 
 /// Starts a server on which another client holds the lock `held`, behind a proxy that does not know
 /// these commands.

@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lock_runtime::LockManager;
+use tests::locks::{expect_busy, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
-
-use crate::support::{expect_busy, lock_exclusive};
 
 const DELAY: Duration = Duration::from_millis(20);
 

@@ -5,7 +5,7 @@
 //! never measure time. A holder keeps the lock until its rivals have joined the queue in Redis, so
 //! a process that gets little CPU time does not lose its share.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::env;
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -16,15 +16,14 @@ use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, Client};
 use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::PATIENCE;
+use tests::fairness::{LONGEST, letter, shares};
 use tests::managers::{patient, patient_behind_a_proxy, patient_connection};
 use tests::process::Process;
 use tests::server::RedisServer;
 
-pub(crate) mod bursts;
+mod bursts;
 
 const RUN: &str = "LOCK_RUNTIME_TEST_FAIRNESS";
-/// The time limit for a child process to exit. It is far longer than any test needs.
-const LONGEST: Duration = Duration::from_mins(5);
 
 /// The workload of one process. Its tasks acquire the lock in a loop until all processes together
 /// have made the requested number of acquisitions.
@@ -117,10 +116,6 @@ impl Rivals {
 
 /// Returns the letter that identifies a process in the log: `a` for process 0, `b` for 1, and so
 /// on.
-fn letter(number: usize) -> u8 {
-    b'a' + u8::try_from(number).unwrap()
-}
-
 fn start(
     server: &RedisServer,
     file: &str,
@@ -286,16 +281,6 @@ async fn acquisition_log(total: u64, together: bool, processes: &[Loops]) -> Vec
 }
 
 /// Returns the number of acquisitions of each process.
-fn shares(holds: &[u8], processes: usize) -> BTreeMap<char, usize> {
-    let mut shares: BTreeMap<char, usize> = (0..processes)
-        .map(|number| (letter(number).into(), 0))
-        .collect();
-    for letter in holds {
-        *shares.entry(char::from(*letter)).or_default() += 1;
-    }
-    shares
-}
-
 /// Returns, for each call of the process `letter`, how many times other processes acquired the lock
 /// while that call waited.
 fn waits(holds: &[u8], letter: u8) -> Vec<usize> {

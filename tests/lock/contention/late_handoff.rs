@@ -7,14 +7,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop, ReleaseOutcome};
+use tests::locks::freeze_clock;
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::time::{Instant, advance};
-
-use crate::support::freeze_clock;
 
 const KEY: &str = "lock:order:1";
 const TTL: Duration = Duration::from_secs(30);

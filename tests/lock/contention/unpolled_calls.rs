@@ -16,9 +16,8 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop};
+use tests::locks::freeze_clock;
 use tokio::task::JoinHandle;
-
-use crate::support::freeze_clock;
 
 const TTL: Duration = Duration::from_mins(2);
 

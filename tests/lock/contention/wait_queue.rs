@@ -25,7 +25,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::task::JoinHandle;
 
-use crate::contention::waiting::slow_clock::{BEFORE_FALLBACK_POLL, SlowClock};
+use crate::waiting::slow_clock::{BEFORE_FALLBACK_POLL, SlowClock};
 
 const KEY: &str = "lock:order:1";
 const TTL: Duration = Duration::from_secs(30);

@@ -9,6 +9,7 @@ use lock_runtime::{
     LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis_lock,
 };
 use tests::events::{self, Event};
+use tests::locks::without_long_timers;
 use tests::managers::{behind_a_proxy, both, patient, patient_behind_a_proxy};
 use tests::monitor::Monitor;
 use tests::process::{Process, ran_in_separate_process};
@@ -16,8 +17,6 @@ use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::sync::mpsc;
-
-use crate::support::without_long_timers;
 
 const TTL: Duration = Duration::from_mins(1);
 

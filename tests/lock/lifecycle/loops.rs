@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
+use tests::locks::TTL;
 use tests::managers::{both, patient, patient_behind_a_proxy};
 use tests::poll::count_polls;
 use tests::quorum::QuorumSet;
 use tokio::task::{coop, yield_now};
-
-use crate::support::TTL;
 
 /// A loop that has made this many calls has starved the other work, which needs a tenth of them.
 const MOST_CALLS: usize = 10_000;

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use lock_runtime::{LockGuard, LockManager};
 use tests::events::{self, Recorder};
+use tests::locks::lock_exclusive;
 use tests::managers::patient_behind_a_proxy;
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::{PATIENCE, eventually};
-
-use crate::support::lock_exclusive;
 
 /// Drops the guard, and blocks this runtime until the background thread has sent its copy of the
 /// release. The proxy holds that copy.

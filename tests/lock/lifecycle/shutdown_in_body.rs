@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, StoreError, StoreErrorKind, redis_lock};
 use tests::PATIENCE;
+use tests::locks::{TTL, backends, lock_exclusive};
 use tests::poll::poll_once;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
-
-use crate::support::{TTL, backends, lock_exclusive};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -5,13 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, redis_lock};
+use tests::locks::lock_exclusive;
 use tests::managers::patient;
 use tests::proxy::{Flow, Proxy};
 use tests::server::RedisServer;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
-
-use crate::support::lock_exclusive;
 
 const LIMIT: Duration = Duration::from_millis(500);
 

@@ -1,11 +1,10 @@
 //! Fencing tokens: a number that increases with each acquisition (guarantee 15).
 
 use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
+use tests::locks::{TTL, backends, behind_a_proxy, lock_exclusive};
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{TTL, backends, behind_a_proxy, lock_exclusive};
 
 #[redis_lock(key = "order:<id>", ttl = "10s", fenced, lease = lock, manager = locks)]
 async fn write(locks: &LockManager, id: u64) -> Result<u64, LockError> {

@@ -7,14 +7,11 @@ use std::time::Duration;
 use lock_runtime::{
     Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
 };
+use tests::locks::{Backend, TTL, backends, behind_a_proxy, expect_busy, lock_all, lock_exclusive};
 use tests::monitor::Monitor;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{
-    Backend, TTL, backends, behind_a_proxy, expect_busy, lock_all, lock_exclusive,
-};
 
 mod each_key;
 mod mixed_modes;

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockErrorKind, LockManager, redis_lock, skip};
 use tests::events::Recorder;
+use tests::locks::{TTL, backends, expect_busy, lock_exclusive};
 use tokio::time::sleep;
-
-use crate::support::{TTL, backends, expect_busy, lock_exclusive};
 
 const SHOPS: [&str; 3] = ["shop:1", "shop:2", "shop:3"];
 

@@ -8,11 +8,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::PATIENCE;
+use tests::locks::{TTL, lock_exclusive, two_processes};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::support::{TTL, lock_exclusive, two_processes};
 
 type Body = BoxFuture<'static, Result<(), LockError>>;
 

@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, OnDrop, OptionFault, ReleaseOutcome, redis_lock};
 use tests::events;
+use tests::locks::{Backend, TTL, backends, behind_a_proxy, expect_busy, lock_exclusive};
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{Backend, TTL, backends, behind_a_proxy, expect_busy, lock_exclusive};
 
 #[redis_lock(key = "job", ttl = "10s", hold_at_least = "1500ms", manager = locks)]
 async fn job(locks: &LockManager, ran: &AtomicUsize, ok: bool) -> Result<(), LockError> {

@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use tests::locks::{
+    TTL, backends, behind_a_proxy, expect_busy, lock_exclusive, lock_permit, lock_shared,
+    without_long_timers,
+};
 use tests::managers::patient;
 use tests::monitor::Monitor;
 use tests::process::one_at_a_time;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{
-    TTL, backends, behind_a_proxy, expect_busy, lock_exclusive, lock_permit, lock_shared,
-    without_long_timers,
-};
 
 #[redis_lock(key = "doc:<id>", ttl = "10s", shared, manager = locks, lease = lock)]
 pub(crate) async fn read(locks: &LockManager, id: u64) -> Result<bool, LockError> {

@@ -7,11 +7,9 @@ use lock_runtime::{
     LockError, LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, redis_lock,
 };
 use tests::PATIENCE;
+use tests::locks::{Backend, TTL, backends, expect_busy, lock_exclusive, lock_permit, lock_shared};
 
-use crate::modes::rwlock::read;
-use crate::support::{
-    Backend, TTL, backends, expect_busy, lock_exclusive, lock_permit, lock_shared,
-};
+use crate::rwlock::read;
 
 #[redis_lock(key = "gpu:<id>", ttl = "10s", permits = limit, manager = locks)]
 async fn compute(

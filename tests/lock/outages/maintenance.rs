@@ -6,17 +6,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::cluster::ClusterSet;
+use tests::locks::{TTL, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::Proxy;
 use tests::quorum::url_of;
-use tests::sentinels::is_synchronized;
+use tests::sentinels::{is_synchronized, start_with_replica};
 use tests::server::RedisServer;
+use tests::twemproxy::Twemproxy;
 use tests::{PATIENCE, eventually};
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::support::{TTL, lock_exclusive};
-use crate::topologies::proxies::Twemproxy;
-use crate::topologies::replicas::start_with_replica;
 
 const DOWNTIME: Duration = Duration::from_secs(3);
 

@@ -7,16 +7,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use lock_runtime::{Key, LockError, LockGuard, LockManager, LockRequest, OnDrop};
+use tests::locks::{expect_busy, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
 use tests::server::RedisServer;
+use tests::twemproxy::Twemproxy;
 use tests::{PATIENCE, eventually};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::support::{expect_busy, lock_exclusive};
-use crate::topologies::proxies::Twemproxy;
 
 const TTL: Duration = Duration::from_secs(100);
 const WAITERS: usize = 12;

@@ -14,8 +14,7 @@ mod silent_renewal;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
-
-use crate::support::is_tracking;
+use tests::locks::is_tracking;
 
 const TTL: Duration = Duration::from_mins(1);
 const KEY: &str = "lock:order:1";

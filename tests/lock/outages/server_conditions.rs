@@ -432,7 +432,7 @@ async fn key_missing_on_a_demoted_primary_is_not_reported_as_a_lost_lease() {
 fn lua_scripts_pass_expiry_times_as_strings() {
     let folder = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../lock-runtime/src/backend/redis/scripts"
+        "/../../lock-runtime/src/backend/redis/scripts"
     );
     let mut checked = 0;
     for file in std::fs::read_dir(folder).unwrap() {

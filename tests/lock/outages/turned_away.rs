@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tests::locks::lock_exclusive;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tokio::io::{AsyncWriteExt as _, copy, sink};
 use tokio::net::TcpListener;
-
-use crate::support::lock_exclusive;
 
 /// Starts a server that sends this error to each new connection and closes it. Returns its port.
 async fn turning_away(error: &'static str) -> u16 {

@@ -6,16 +6,15 @@ use futures_util::future::join_all;
 use lock_runtime::{Key, LockError, LockGuard, LockManager, LockRequest, OnDrop, StoreErrorKind};
 use tests::cluster::{ClusterSet, slot_of, start_single};
 use tests::events::{Event, Recorder};
+use tests::locks::{TTL, expect_busy, lock_exclusive};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Command, Fault, Proxy};
 use tests::quorum::{QuorumSet, url_of, url_through};
+use tests::sentinels::start_with_replica;
 use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually, free_port};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::support::{TTL, expect_busy, lock_exclusive};
-use crate::topologies::replicas::start_with_replica;
 
 type Waiter = JoinHandle<Result<LockGuard, LockError>>;
 

@@ -12,12 +12,12 @@ use std::time::Duration;
 use lock_runtime::{
     Key, LockError, LockErrorKind, LockGuard, OnDrop, OnLost, ReleaseOutcome, redis_lock,
 };
+use tests::locks::{TTL, expect_busy, lock_exclusive, two_processes};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
 use tests::{PATIENCE, eventually};
 
 use self::scene::{Deployment, Scene};
-use crate::support::{TTL, expect_busy, lock_exclusive, two_processes};
 
 #[redis_lock(key = Key::verbatim(&scene.key), ttl = "30s", manager = scene.locks, release = background)]
 async fn released_in_background(scene: &Scene<'_>) -> Result<(), LockError> {

@@ -10,7 +10,7 @@ use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
-use crate::topologies::cluster::acquire_renewed_batch;
+use crate::cluster::acquire_renewed_batch;
 
 const TTL: Duration = Duration::from_secs(30);
 

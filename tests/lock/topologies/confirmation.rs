@@ -11,6 +11,8 @@ use lock_runtime::{
     Key, LockError, LockErrorKind, LockManager, LockManagerBuilder, LockRequest, OnDrop,
     ReleaseOutcome, StoreErrorKind,
 };
+use tests::known_proxies::{ALL, Double, ENVOY_HELLO};
+use tests::locks::{TTL, lock_all};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -18,9 +20,7 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::time::sleep;
 
-use super::known_proxies::{ALL, Double, ENVOY_HELLO};
 use super::proxies::lock_and_release;
-use crate::support::{TTL, lock_all};
 
 pub(super) type Mode = fn(LockRequest) -> LockRequest;
 

@@ -6,10 +6,9 @@ use std::time::Duration;
 use lock_runtime::{LockManager, OnDrop};
 use tests::managers::patient_config;
 use tests::proxy::{Command, Fault, Proxy};
+use tests::sentinels::start_with_replica;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use super::replicas::start_with_replica;
 
 const KEY: &str = "lock:order:1";
 const TTL: Duration = Duration::from_mins(5);

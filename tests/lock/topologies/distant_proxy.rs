@@ -6,12 +6,11 @@ use std::time::Duration;
 use lock_runtime::{LockManager, OnDrop, StoreErrorKind};
 use tests::PATIENCE;
 use tests::events::Recorder;
+use tests::known_proxies::Double;
 use tests::managers::patient;
 use tests::proxy::Fault;
 use tests::server::RedisServer;
 use tokio::time::timeout;
-
-use super::known_proxies::Double;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const HOUR: Duration = Duration::from_hours(1);

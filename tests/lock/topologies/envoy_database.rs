@@ -2,15 +2,15 @@
 //! reconnects. So it never gets that command.
 
 use lock_runtime::{LockError, LockErrorKind, StoreErrorKind};
+use tests::known_proxies::{ALL, Double};
+use tests::locks::lock_exclusive;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::quorum::{QuorumSet, url_through};
 use tests::sentinels::SentinelSet;
 use tests::server::RedisServer;
 
-use super::known_proxies::{ALL, Double};
 use super::proxies::lock_and_release;
-use crate::support::lock_exclusive;
 
 const ENVOYS: [Double; 2] = [Double::Envoy, Double::EnvoyResp3];
 

@@ -4,13 +4,12 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Key, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_single};
+use tests::locks::{TTL, expect_busy, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::url_of;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually, free_port};
-
-use crate::support::{TTL, expect_busy, lock_exclusive};
 
 /// Returns a key of each of the three primaries.
 fn keys() -> [String; 3] {

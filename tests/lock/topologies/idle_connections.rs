@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies};
+use tests::locks::{TTL, lock_exclusive};
 use tests::proxy::{Command, Proxy};
 use tests::quorum::{QuorumSet, url_through};
 use tests::sentinels::{ScriptedSentinel, url_of_scripted, wait_for_replicas};
 use tests::server::RedisServer;
 use tests::stopwatch::Stopwatch;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{TTL, lock_exclusive};
 
 /// The response and connect timeout, which is long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(6);

@@ -1,72 +1,19 @@
-//! The handshake behind Envoy, Predixy and Codis. Each double gives the replies of the real program
-//! to commands without keys, and forwards the others to one server.
+//! The handshake behind Envoy, Predixy and Codis.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{OnDrop, ReleaseOutcome};
+use tests::conformance::{Managers, assert_conformance};
 use tests::events::{Event, Recorder};
+use tests::known_proxies::{ALL, Double};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::server::RedisServer;
 
 use super::proxies::lock_and_release;
-use crate::safety::conformance::{Managers, assert_conformance};
 
 const TTL: Duration = Duration::from_secs(30);
-pub(super) const ENVOY_HELLO: &str =
-    "%3\r\n+server\r\n+envoy-redis-proxy\r\n+proto\r\n:3\r\n+role\r\n+master";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Double {
-    /// Envoy 1.37 to 1.39, which forwards a `HELLO` without a version.
-    Envoy,
-    /// Envoy 1.40 with `protocol_version: RESP3`.
-    EnvoyResp3,
-    Predixy,
-    Codis,
-}
-
-pub(super) const ALL: [Double; 4] = [
-    Double::Envoy,
-    Double::EnvoyResp3,
-    Double::Predixy,
-    Double::Codis,
-];
-
-impl Double {
-    pub(crate) fn start(self, server: &RedisServer) -> Proxy {
-        let (hello, client) = match self {
-            Self::Envoy => (
-                "-NOPROTO unsupported protocol version",
-                "-ERR unknown command 'CLIENT', with args beginning with: SETINFO",
-            ),
-            Self::EnvoyResp3 => (ENVOY_HELLO, "-ERR CLIENT subcommand is not supported"),
-            Self::Predixy => (
-                "-ERR unknown command 'hello'",
-                "-ERR unknown command 'client'",
-            ),
-            Self::Codis => (
-                "-ERR unknown command 'HELLO'",
-                "-ERR handle request, command 'CLIENT' is not allowed",
-            ),
-        };
-        let reply = |text| Fault::Reply(format!("{text}\r\n").into_bytes());
-        let proxy = Proxy::start(server.port());
-        proxy.every_where(|command| command.words() == ["HELLO", "3"], reply(hello));
-        proxy.every("CLIENT", reply(client));
-        proxy.every("SUBSCRIBE", reply("-ERR unknown command 'SUBSCRIBE'"));
-        if self.is_envoy() {
-            let arity = "-wrong number of arguments for 'EVAL' command";
-            proxy.every_where(Command::is_script_probe, reply(arity));
-        }
-        proxy
-    }
-
-    fn is_envoy(self) -> bool {
-        matches!(self, Self::Envoy | Self::EnvoyResp3)
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_lock_works_behind_envoy_before_a_cluster() {
@@ -78,7 +25,7 @@ async fn every_kind_of_lock_works_behind_envoy_before_a_cluster() {
     assert_conformance(&Managers {
         one: patient().connect(&envoy.url()).await.unwrap(),
         other: patient().connect(&resp2).await.unwrap(),
-        _servers: Box::new(()),
+        servers: Box::new(()),
     })
     .await;
 }

@@ -8,12 +8,11 @@ use std::time::Duration;
 use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::PATIENCE;
 use tests::cluster;
+use tests::conformance::{Managers, assert_conformance};
 use tests::events::Recorder;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::server::RedisServer;
-
-use crate::safety::conformance::{Managers, assert_conformance};
 
 /// Commands that managed services restrict. Only some services restrict the last five.
 const ADMIN_COMMANDS: [&str; 18] = [
@@ -53,7 +52,7 @@ async fn connect_with_warnings(url: &str) -> (Vec<String>, Managers) {
         Managers {
             one,
             other,
-            _servers: Box::new(()),
+            servers: Box::new(()),
         },
     )
 }
@@ -104,7 +103,7 @@ async fn locks_work_on_single_node_cluster_without_tracking() {
     assert_conformance(&Managers {
         one: connect().await,
         other: connect().await,
-        _servers: Box::new(()),
+        servers: Box::new(()),
     })
     .await;
     assert!(

@@ -1,85 +1,19 @@
 //! Locks behind Redis proxies.
 
-use std::fs::{self, File};
-use std::net::TcpStream;
-use std::process::Command;
-use std::slice;
 use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use tests::conformance::{Managers, assert_conformance};
+use tests::fairness::assert_every_process_gets_a_share;
 use tests::managers::patient;
-use tests::process::Process;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
-use tests::{PATIENCE, TempDir, eventually, free_port, temp_dir};
+use tests::twemproxy::Twemproxy;
+use tests::{PATIENCE, eventually, free_port};
 
 use super::known_proxies::assert_calls_fail_until_scripts_are_allowed;
-use crate::contention::fairness::bursts::assert_every_process_gets_a_share;
-use crate::safety::conformance::{Managers, assert_conformance};
 
 const TTL: Duration = Duration::from_secs(30);
-
-/// A twemproxy process. If it is not installed, `tests/run.sh` leaves out the tests with
-/// `through_twemproxy` in their names.
-pub(crate) struct Twemproxy {
-    pub(crate) port: u16,
-    _process: Process,
-    _directory: TempDir,
-}
-
-impl Twemproxy {
-    pub(crate) async fn start(server: &RedisServer, password: Option<&str>) -> Self {
-        let auth = password.map(|password| format!("  redis_auth: {password}\n"));
-        Self::start_with(slice::from_ref(server), &auth.unwrap_or_default()).await
-    }
-
-    /// `settings` are indented lines of the pool's configuration.
-    pub(super) async fn start_with(shards: &[RedisServer], settings: &str) -> Self {
-        let port = free_port();
-        let directory = temp_dir();
-        let config = directory.path().join("nutcracker.yml");
-        // twemproxy orders the shards by name, so the names make routing independent of the ports.
-        let line = |(at, shard): (_, &RedisServer)| {
-            format!("    - 127.0.0.1:{}:1 shard{at}\n", shard.port())
-        };
-        let servers: String = shards.iter().enumerate().map(line).collect();
-        fs::write(
-            &config,
-            format!(
-                "locks:\n  listen: 127.0.0.1:{port}\n  redis: true\n{settings}  servers:\n{servers}"
-            ),
-        )
-        .unwrap();
-        // Only root can write to the default log file.
-        let log = directory.path().join("log");
-        let errors = directory.path().join("errors");
-        // Debian installs twemproxy as `/usr/sbin/nutcracker`, outside the `PATH` of ordinary
-        // users.
-        let process = ["nutcracker", "/usr/sbin/nutcracker"]
-            .into_iter()
-            .find_map(|program| {
-                let mut command = Command::new(program);
-                command.arg("-c").arg(&config).arg("-o").arg(&log);
-                command.args(["-a", "127.0.0.1", "-s", &free_port().to_string()]);
-                Process::spawn(command.stderr(File::create(&errors).unwrap())).ok()
-            });
-        let process = process.expect("nutcracker (twemproxy) is not installed: run tests/run.sh");
-        eventually("twemproxy listens", PATIENCE, async || {
-            if let Some(status) = process.exit_status() {
-                let output =
-                    [&errors, &log].map(|file| fs::read_to_string(file).unwrap_or_default());
-                panic!("twemproxy exited ({status}):\n{}", output.concat());
-            }
-            TcpStream::connect(("127.0.0.1", port)).is_ok()
-        })
-        .await;
-        Self {
-            port,
-            _process: process,
-            _directory: directory,
-        }
-    }
-}
 
 pub(super) async fn lock_and_release(locks: &LockManager) {
     let guard = locks
@@ -116,7 +50,7 @@ async fn every_kind_of_lock_works_through_twemproxy() {
     assert_conformance(&Managers {
         one,
         other,
-        _servers: Box::new(()),
+        servers: Box::new(()),
     })
     .await;
 }

@@ -3,14 +3,13 @@
 
 use lock_runtime::{LockManager, ReleaseOutcome};
 use tests::cluster::ClusterSet;
+use tests::locks::lock_exclusive;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault};
 use tests::quorum::{QuorumSet, url_through};
 use tests::sentinels::{ScriptedSentinel, url_of_scripted};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::lock_exclusive;
 
 /// The hash tag puts both keys on one Cluster node.
 const OURS: &str = "lock:{jobs}:ours";

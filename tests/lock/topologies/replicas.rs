@@ -7,25 +7,12 @@ use tests::cluster::ClusterSet;
 use tests::events;
 use tests::monitor::{Executed, Monitor};
 use tests::proxy::{Fault, Proxy};
-use tests::sentinels::{is_synchronized, wait_for_replicas};
+use tests::sentinels::start_with_replica;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
 const TTL: Duration = Duration::from_secs(30);
 const KEY: &str = "lock:order:1";
-
-/// Starts a primary and a synchronized replica.
-pub(crate) async fn start_with_replica() -> (RedisServer, RedisServer) {
-    let primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await;
-    let port = primary.port().to_string();
-    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await;
-    eventually("the replica is synchronized", PATIENCE * 3, async || {
-        is_synchronized(&replica).await
-    })
-    .await;
-    wait_for_replicas(&primary, 1).await;
-    (primary, replica)
-}
 
 async fn connect_acknowledged(primary: &RedisServer) -> LockManager {
     let builder = tests::managers::patient().replicas(1);

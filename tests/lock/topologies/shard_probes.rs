@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use lock_runtime::OnDrop;
 use tests::cluster::ClusterSet;
+use tests::locks::TTL;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
-
-use crate::support::TTL;
 
 /// Runs `test` while a caller waits, with the proxy of its node and the request that has subscribed.
 /// Does nothing on Redis 6.2, which has no shard channels.

@@ -11,18 +11,18 @@ use lock_runtime::{
     redis_lock,
 };
 use tests::events::{Event, Recorder};
+use tests::locks::{TTL, expect_busy, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::quorum::{url_of, url_through};
 use tests::server::RedisServer;
+use tests::twemproxy::Twemproxy;
 use tests::{PATIENCE, eventually};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::confirmation::{MODES, Mode};
-use super::proxies::Twemproxy;
-use crate::support::{TTL, expect_busy, lock_exclusive};
 
 const HONOURS_TAGS: &str = "  hash_tag: \"{}\"\n";
 const IGNORES_TAGS: &str = "";

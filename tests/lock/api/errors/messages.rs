@@ -21,7 +21,7 @@ async fn pay(id: &str, ttl: Duration) -> Result<(), LockError> {
 
 /// The prefix of every message about the lock of [`pay`].
 const PAY: &str =
-    "lock \"lock:order:7\" (template \"order:<id>\", function lock::api::errors::messages::pay) ";
+    "lock \"lock:order:7\" (template \"order:<id>\", function api::errors::messages::pay) ";
 
 /// Asserts that an error names the key, template and function of [`pay`], and returns the rest
 /// of its message.
@@ -31,7 +31,7 @@ fn message_after_lock_name(error: &LockError) -> String {
     assert_eq!(error.template(), Some("order:<id>"));
     assert_eq!(
         error.function().as_deref(),
-        Some("lock::api::errors::messages::pay")
+        Some("api::errors::messages::pay")
     );
     let message = error.to_string();
     let rest = message
@@ -92,7 +92,7 @@ async fn lost_message_includes_the_time_held() {
     assert_eq!(
         without_digits(&error.to_string()),
         "lock \"lock:order:\" (template \"order:<id>\", function \
-         lock::api::errors::messages::lost_message_includes_the_time_held::slow) was lost after  ms: its local \
+         api::errors::messages::lost_message_includes_the_time_held::slow) was lost after  ms: its local \
          deadline has passed"
     );
     assert_eq!(
@@ -114,7 +114,7 @@ async fn invalid_key_message_names_the_empty_placeholder() {
     assert_eq!(error.key(), Some("lock:order:"));
     assert_eq!(
         error.to_string(),
-        "lock \"lock:order:\" (template \"order:<id>\", function lock::api::errors::messages::pay) has no valid key: \
+        "lock \"lock:order:\" (template \"order:<id>\", function api::errors::messages::pay) has no valid key: \
          <id> has no value: it is empty, blank, `None`, \
          or a JSON field that is missing or null; check it before the call. If it prints a mask, such as \
          `[REDACTED]` or `{ .. }`, use an id or a keyed hash instead"
@@ -356,7 +356,7 @@ async fn not_configured_message_explains_how_to_install_a_manager() {
     assert_eq!(error.key(), Some("order:7"));
     assert_eq!(
         error.to_string(),
-        "lock \"order:7\" (template \"order:<id>\", function lock::api::errors::messages::pay) was requested, but no lock \
+        "lock \"order:7\" (template \"order:<id>\", function api::errors::messages::pay) was requested, but no lock \
          manager is installed: call `lock_runtime::set_global_manager(lock_runtime::LockManager::connect(\
          \"redis://…\").await?)?` once at startup, or pass one with `manager = …`. In a web service, add \
          `locks.layer().finish_on_cancel()`, which covers handlers but not the tasks and streams that they \

@@ -2,92 +2,16 @@
 //!
 //! Each manager stands for a process. They share one thread, so a busy machine slows all alike.
 
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{Key, LockManager, LockRequest, OnDrop};
+use lock_runtime::{LockManager, OnDrop};
+use tests::fairness::{
+    Log, Order, assert_every_process_gets_a_share, cart, keep_ordering, single, wait_for_bodies,
+};
 use tests::managers::patient;
 use tests::proxy::Flow;
 use tests::quorum::{QuorumSet, url_through};
 use tests::server::RedisServer;
-use tests::{PATIENCE, eventually};
-use tokio::task::JoinSet;
-use tokio::time::sleep;
-
-use super::{LONGEST, letter, shares};
-
-/// The letter of the process that ran each body.
-type Log = Arc<Mutex<Vec<u8>>>;
-type Order = fn(&LockManager, String) -> LockRequest;
-
-fn single(locks: &LockManager, _order: String) -> LockRequest {
-    locks.lock("stock:1", LONGEST).wait(LONGEST)
-}
-
-/// The key that all processes need is not the first one.
-fn cart(locks: &LockManager, order: String) -> LockRequest {
-    locks
-        .lock_all([order, "stock:1".to_owned()].map(Key::verbatim), LONGEST)
-        .wait(LONGEST)
-}
-
-/// Keeps three orders of one process in flight, until the result is dropped.
-fn keep_ordering(
-    locks: &LockManager,
-    process: usize,
-    order: Order,
-    body: Duration,
-    log: &Log,
-) -> JoinSet<()> {
-    let task = |task| {
-        let (locks, log) = (locks.clone(), Arc::clone(log));
-        async move {
-            for id in 0..u32::MAX {
-                let guard = order(&locks, format!("order:{process}:{task}:{id}"))
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
-                log.lock().unwrap().push(letter(process));
-                sleep(body).await;
-                guard.release().await;
-            }
-        }
-    };
-    (0..3).map(task).collect()
-}
-
-async fn wait_for_bodies(log: &Log, count: usize) {
-    eventually("the bodies have run", PATIENCE * 12, async || {
-        log.lock().unwrap().len() >= count
-    })
-    .await;
-}
-
-/// Asserts that each of three busy processes gets at least a quarter of an equal share, with
-/// single keys and with carts. Their order is random, so the shares are not equal.
-pub(crate) async fn assert_every_process_gets_a_share(url: &str) {
-    const BODIES: usize = 600;
-    const BODY: Duration = Duration::from_millis(5);
-    for (prefix, order) in [("single:", single as Order), ("cart:", cart)] {
-        let log = Log::default();
-        let mut processes = Vec::new();
-        for process in 0..3 {
-            let locks = patient().prefix(prefix).connect(url).await.unwrap();
-            processes.push(keep_ordering(&locks, process, order, BODY, &log));
-        }
-        log.lock().unwrap().clear();
-        wait_for_bodies(&log, BODIES).await;
-        let shares = shares(&log.lock().unwrap(), 3);
-        let bursts = log.lock().unwrap().chunk_by(u8::eq).count();
-        println!("{prefix} {shares:?} in {bursts} bursts");
-        assert!(shares.values().all(|share| *share >= BODIES / 12));
-        // A burst has room for a few bodies, and for fewer on a busy machine.
-        assert!(
-            bursts >= BODIES / 12,
-            "a process keeps the key for too long"
-        );
-    }
-}
 
 #[tokio::test]
 async fn every_process_gets_a_share_on_one_server() {

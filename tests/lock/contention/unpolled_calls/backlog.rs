@@ -11,7 +11,7 @@ use tokio::task::yield_now;
 use tokio::time::{advance, sleep};
 
 use super::{TTL, batch, spawn_call};
-use crate::contention::waiting::slow_clock::SlowClock;
+use crate::waiting::slow_clock::SlowClock;
 
 const TIMEOUT: Duration = Duration::from_millis(200);
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use tests::locks::{is_tracking, tracking_requests};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Flow, Proxy};
@@ -12,7 +13,6 @@ use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually};
 
 use super::{TTL, freeze_clock, spawn_call};
-use crate::support::{is_tracking, tracking_requests};
 
 /// Polls a future until it has sent `CLIENT TRACKING`, and holds the reply.
 async fn park_before_reply(proxy: &Proxy, future: Pin<&mut impl Future>) {

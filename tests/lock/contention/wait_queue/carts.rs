@@ -3,12 +3,12 @@
 
 use futures_util::FutureExt as _;
 use lock_runtime::{Key, LockRequest};
+use tests::locks::freeze_clock;
 use tests::poll::poll_once;
 use tokio::task::JoinSet;
 use tokio::time::advance;
 
 use super::*;
-use crate::support::freeze_clock;
 
 const PRODUCT: &str = "stock:1";
 const PRODUCT_KEY: &str = "lock:stock:1";

@@ -3,10 +3,10 @@
 use lock_runtime::{Key, OnDrop};
 use tests::clients::Connection;
 use tests::cluster::{ClusterSet, Proxies, slot_of};
+use tests::locks::{TWO_LINES, has_line_break};
 use tests::proxy::Command;
 
 use super::*;
-use crate::connections::line_breaks::{TWO_LINES, has_line_break};
 
 /// Connects two managers, each through separate proxies.
 async fn two(cluster: &ClusterSet) -> [(Proxies, LockManager); 2] {

@@ -144,7 +144,7 @@ async fn call_sends_no_requests_behind_a_long_exclusive_holder() {
     let overdue = tokio::spawn(cart(&two.locks[1]).acquire(OnDrop::Release));
     let is_request = |command: &tests::proxy::Command| command.is_script_on(&format!("lock:{A}"));
     two.proxies[1].wait_for_where(is_request).await;
-    let _frozen = crate::support::freeze_clock();
+    let _frozen = tests::locks::freeze_clock();
     two.receive_notifications(1).await;
     two.proxies[1].take_commands();
     for _ in 0..8 {

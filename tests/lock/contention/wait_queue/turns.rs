@@ -7,11 +7,11 @@
 mod interruptions;
 
 use lock_runtime::{Key, LockRequest};
+use tests::locks::freeze_clock;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::advance;
 
 use super::*;
-use crate::support::freeze_clock;
 
 const CALLERS: usize = 6;
 /// The `wait` of the first process.

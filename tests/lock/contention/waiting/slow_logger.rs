@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 
 use lock_runtime::{LockManager, OnDrop};
 use tests::events::enable_callsites;
+use tests::locks::{backends, expect_busy, freeze_clock, lock_shared};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Flow};
@@ -18,7 +19,6 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use super::{TTL, take};
-use crate::support::{backends, expect_busy, freeze_clock, lock_shared};
 
 const KEY: &str = "lock:order:1";
 

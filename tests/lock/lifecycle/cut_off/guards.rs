@@ -3,10 +3,10 @@
 use std::panic::AssertUnwindSafe;
 
 use lock_runtime::{LockErrorKind, LockManager, OnDrop};
+use tests::locks::backends;
 use tokio::time::sleep;
 
 use super::*;
-use crate::support::backends;
 
 #[tokio::test]
 async fn argument_decides_after_the_end_of_the_scope_an_error_and_a_panic() {

@@ -1,11 +1,10 @@
 //! Every key of a lock counts in Redis, whether it is the first, a middle or the last one.
 
 use lock_runtime::{Key, LockErrorKind, LockRequest, OnDrop, ReleaseOutcome};
+use tests::locks::{TTL, expect_busy, lock_exclusive, two_processes, without_long_timers};
 use tests::monitor::{Executed, Monitor};
 use tests::process::ran_in_separate_process;
 use tests::{PATIENCE, events, eventually};
-
-use crate::support::{TTL, expect_busy, lock_exclusive, two_processes, without_long_timers};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const MODES: [fn(LockRequest) -> LockRequest; 3] = [

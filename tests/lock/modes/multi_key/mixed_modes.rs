@@ -7,12 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::try_join_all;
 use lock_runtime::{LockError, LockManager, redis_lock};
+use tests::locks::two_processes;
 use tests::server::RedisServer;
 use tests::{PATIENCE, clock, eventually};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-
-use crate::support::two_processes;
 
 const PERMITS: usize = 3;
 const CALLS: usize = 8;

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::events::{self, Recorder};
+use tests::locks::{TTL, backends};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Command, Fault};
 use tests::quorum::QuorumSet;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{TTL, backends};
 
 const RETENTION: Duration = Duration::from_mins(10);
 

@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use lock_runtime::{LockManager, LockRequest, OnDrop};
+use tests::locks::behind_a_proxy;
 use tests::proxy::Fault;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::behind_a_proxy;
 
 /// Longer than the test.
 const LONG: Duration = Duration::from_mins(5);

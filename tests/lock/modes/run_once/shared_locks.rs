@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{Key, LockError, LockErrorKind, LockManager, LockRequest, redis_lock};
-
-use crate::support::{TTL, backends};
+use tests::locks::{TTL, backends};
 
 const LONG: Duration = Duration::from_mins(5);
 const MODES: [fn(LockRequest) -> LockRequest; 3] = [

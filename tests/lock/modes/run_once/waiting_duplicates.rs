@@ -7,14 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::{Key, LockError, LockManager, OnDrop};
 use tests::clock::timeout;
+use tests::locks::{TTL, backends};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
 use tests::proxy::Command;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 use tokio::sync::oneshot;
-
-use crate::support::{TTL, backends};
 
 fn succeed() -> Ready<Result<(), LockError>> {
     ready(Ok(()))

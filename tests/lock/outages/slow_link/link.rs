@@ -6,6 +6,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use tests::locks::freeze_clock;
 use tests::server::RedisServer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -15,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, advance, sleep_until};
 
 use super::MS;
-use crate::support::freeze_clock;
 
 /// Requires a current-thread runtime, and ends with it.
 pub(super) struct Link {

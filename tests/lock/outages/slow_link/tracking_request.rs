@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockGuard, OnDrop};
+use tests::locks::{freeze_clock, is_tracking, tracking_requests};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Flow, Proxy};
@@ -11,7 +12,6 @@ use tests::{PATIENCE, eventually};
 use tokio::time::advance;
 
 use super::{KEY, TTL};
-use crate::support::{freeze_clock, is_tracking, tracking_requests};
 
 /// Polls a new `lost()` until it has sent its check of the key, and drops it.
 async fn check_once(guard: &LockGuard, proxy: &Proxy) {

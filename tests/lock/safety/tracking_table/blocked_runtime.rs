@@ -4,13 +4,13 @@
 use std::thread;
 
 use lock_runtime::LockGuard;
+use tests::locks::lock_exclusive;
 use tests::managers::{behind_a_proxy, patient};
 use tests::proxy::{Command, Flow};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
 use super::scene::{Deployment, enable_tracking};
-use crate::support::lock_exclusive;
 
 /// Drops the guard, and blocks this runtime until another thread has released the lock.
 fn drop_and_block(servers: &[RedisServer], guard: LockGuard) {

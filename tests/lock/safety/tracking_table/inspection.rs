@@ -1,12 +1,12 @@
 //! `inspect`, `remove` and `list`, which read keys without locking them.
 
+use tests::locks::lock_exclusive;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
 use tests::server::RedisServer;
 
 use super::scene::{Deployment, Scene, enable_tracking};
-use crate::support::lock_exclusive;
 
 type Spelling = fn(&Scene<'_>) -> String;
 

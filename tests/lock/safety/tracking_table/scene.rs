@@ -5,13 +5,12 @@ use std::pin::pin;
 
 use lock_runtime::{Key, LockGuard, LockManager, LockRequest, OnDrop};
 use tests::cluster::ClusterSet;
+use tests::locks::{TTL, lock_exclusive, lock_shared};
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::quorum::QuorumSet;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
-
-use crate::support::{TTL, lock_exclusive, lock_shared};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mode {

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use tests::clock::timeout;
+use tests::locks::freeze_clock;
 use tests::managers::patient;
 use tests::monitor::Monitor;
 use tests::proxy::{Command, Fault, Proxy};
@@ -10,7 +11,6 @@ use tests::quorum::url_through;
 use tokio::time::advance;
 
 use super::*;
-use crate::support::freeze_clock;
 
 /// Returns how long a waiter takes after a rival has released its keys on the `healthy` servers. The
 /// frozen clock advances only while nothing else happens.

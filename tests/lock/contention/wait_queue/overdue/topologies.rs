@@ -1,12 +1,12 @@
 //! Overdue calls on each topology that has a queue, with the ACL user of the manual.
 
 use lock_runtime::LockManagerBuilder;
+use tests::acl::{as_user, assert_nothing_denied, create_user};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::sentinels::SentinelSet;
 
 use super::leaving::assert_leaves_the_queue;
 use super::*;
-use crate::connections::acl::{as_user, assert_nothing_denied, create_user};
 
 /// `server` stores the keys.
 async fn assert_works(server: &RedisServer, builder: impl Fn() -> LockManagerBuilder, url: &str) {

@@ -1,6 +1,6 @@
 //! Mutual exclusion and full leases, checked across backends or on recorded histories.
 
-pub(crate) mod conformance;
+mod conformance;
 mod exclusion;
 mod full_lease;
 mod ownership;

@@ -20,5 +20,5 @@ mod shutdown_in_body;
 mod thread_end;
 
 fn short_program() -> std::process::Command {
-    std::process::Command::new(env!("CARGO_BIN_EXE_short-program"))
+    std::process::Command::new(env!("CARGO_BIN_EXE_lifecycle-short-program"))
 }

@@ -1,5 +1,5 @@
 //! Deployments other than one Redis server: Cluster, Sentinel, replicas, a quorum, proxies and
-//! compatible servers.
+//! managed services.
 
 mod cluster;
 mod cluster_faults;
@@ -10,13 +10,12 @@ mod envoy_database;
 mod failover;
 mod foreign_cluster;
 mod idle_connections;
-pub(crate) mod known_proxies;
-mod kvrocks;
+mod known_proxies;
 mod managed;
-pub(crate) mod proxies;
+mod proxies;
 mod quorum;
 mod removal;
-pub(crate) mod replicas;
+mod replicas;
 mod sentinel;
 mod sentinel_reset;
 mod shard_probes;

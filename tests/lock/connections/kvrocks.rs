@@ -2,21 +2,22 @@
 //! that server, and they pass on Redis too.
 
 use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
+use tests::conformance::{Managers, assert_exclusive_conformance};
 use tests::events::Recorder;
+use tests::locks::{TTL, TWO_LINES, expect_busy, lock_exclusive, two_processes};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::{RedisServer, version};
 
-use crate::connections::credential_refresh::{Identity, refresh_warnings};
-use crate::connections::line_breaks::{self, TWO_LINES, beside_a_held_lock};
-use crate::connections::own_reply::publish_to_subscribers;
-use crate::safety::conformance::{Managers, assert_exclusive_conformance};
-use crate::support::{TTL, expect_busy, lock_exclusive, two_processes};
+use crate::credential_refresh::{Identity, refresh_warnings};
+use crate::line_breaks::{self, beside_a_held_lock};
+use crate::own_reply::publish_to_subscribers;
 
 /// Guarantee 1, guarantee 3, guarantee 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusive_locks_pass_the_conformance_suite() {
-    assert_exclusive_conformance(&Managers::on_one_server().await).await;
+    let server = RedisServer::start().await;
+    assert_exclusive_conformance(&Managers::connect(&server.url(), server).await).await;
 }
 
 /// Guarantee 1: on Kvrocks, `SET NX` overwrites the sorted set of the readers.

@@ -2,7 +2,7 @@
 //! Also the effect of calls that are not polled.
 
 mod bystanders;
-pub(crate) mod fairness;
+mod fairness;
 mod free_keys;
 mod handoff;
 mod late_handoff;
