@@ -8,7 +8,7 @@ use lock_runtime::{
 };
 
 use crate::PATIENCE;
-use crate::locks::{TTL, expect_busy};
+use crate::locks::{TTL, expect_busy, hold};
 use crate::managers::patient;
 use crate::poll::{drop_after, poll_once};
 
@@ -47,12 +47,7 @@ impl Managers {
 }
 
 async fn one_holder_at_a_time(managers: &Managers) {
-    let guard = managers
-        .one
-        .lock("{c}:a", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("{c}:a", TTL)).await;
     expect_busy(
         managers
             .other
@@ -63,22 +58,12 @@ async fn one_holder_at_a_time(managers: &Managers) {
     assert!(guard.extend(TTL * 2).await.is_ok());
     assert!(guard.remaining() > TTL);
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    let again = managers
-        .other
-        .lock("{c}:a", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let again = hold(managers.other.lock("{c}:a", TTL)).await;
     assert_eq!(again.release().await, ReleaseOutcome::Released);
 }
 
 async fn waiter_acquires_after_release(managers: &Managers) {
-    let guard = managers
-        .one
-        .lock("{c}:a", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("{c}:a", TTL)).await;
     let mut waiting = Box::pin(
         managers
             .other
@@ -113,13 +98,7 @@ async fn waiter_acquires_after_release(managers: &Managers) {
 }
 
 async fn renewed_lease_outlives_its_ttl(managers: &Managers) {
-    let guard = managers
-        .one
-        .lock("{c}:a", SHORT)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("{c}:a", SHORT).renew()).await;
     // Only renewals can keep the lease alive beyond its ttl.
     tokio::time::sleep(SHORT * 3 / 2).await;
     assert!(!guard.is_lost());
@@ -134,21 +113,10 @@ async fn renewed_lease_outlives_its_ttl(managers: &Managers) {
 }
 
 async fn expired_lease_is_detected(managers: &Managers) {
-    let guard = managers
-        .one
-        .lock("{c}:b", SHORT)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("{c}:b", SHORT)).await;
     guard.lost().await;
     assert!(guard.is_lost());
-    let next = managers
-        .other
-        .lock("{c}:b", TTL)
-        .wait(PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let next = hold(managers.other.lock("{c}:b", TTL).wait(PATIENCE)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
     assert_eq!(
         next.release().await,
@@ -160,15 +128,11 @@ async fn expired_lease_is_detected(managers: &Managers) {
 async fn multi_key_lock_is_atomic(managers: &Managers) {
     for held in 0..3 {
         let keys = ["x", "y", "z"].map(|name| format!("{{c}}:{held}:{name}"));
-        let guard = managers
-            .one
-            .lock_all(
-                [keys[held].clone(), format!("{{c}}:{held}:other")].map(Key::verbatim),
-                TTL,
-            )
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(managers.one.lock_all(
+            [keys[held].clone(), format!("{{c}}:{held}:other")].map(Key::verbatim),
+            TTL,
+        ))
+        .await;
         let error = managers
             .other
             .lock_all(keys.iter().map(Key::verbatim), TTL)
@@ -183,12 +147,7 @@ async fn multi_key_lock_is_atomic(managers: &Managers) {
             )
         );
         let free = keys.iter().filter(|key| **key != keys[held]);
-        let free = managers
-            .other
-            .lock_all(free.map(Key::verbatim), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let free = hold(managers.other.lock_all(free.map(Key::verbatim), TTL)).await;
         for guard in [free, guard] {
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         }
@@ -196,20 +155,8 @@ async fn multi_key_lock_is_atomic(managers: &Managers) {
 }
 
 async fn readers_exclude_a_writer(managers: &Managers) {
-    let one = managers
-        .one
-        .lock("{c}:a", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let other = managers
-        .other
-        .lock("{c}:a", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let one = hold(managers.one.lock("{c}:a", TTL).shared()).await;
+    let other = hold(managers.other.lock("{c}:a", TTL).shared()).await;
     expect_busy(
         managers
             .one
@@ -219,12 +166,7 @@ async fn readers_exclude_a_writer(managers: &Managers) {
     );
     assert_eq!(one.release().await, ReleaseOutcome::Released);
     assert_eq!(other.release().await, ReleaseOutcome::Released);
-    let writer = managers
-        .one
-        .lock("{c}:a", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let writer = hold(managers.one.lock("{c}:a", TTL)).await;
     assert_eq!(writer.release().await, ReleaseOutcome::Released);
 }
 
@@ -268,25 +210,17 @@ async fn fencing_tokens_grow(managers: &Managers) {
 }
 
 async fn retained_key_blocks_until_it_expires(managers: &Managers) {
-    let hold = Duration::from_millis(600);
+    let retention = Duration::from_millis(600);
     let began = tokio::time::Instant::now();
-    let guard = managers
-        .one
-        .lock("{c}:a", TTL)
-        .hold_at_least(hold)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("{c}:a", TTL).hold_at_least(retention)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    let next = managers
-        .other
-        .lock("{c}:a", TTL)
-        .wait(PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    // Require only 3/4 of `hold`, because the client's and the server's clocks can differ slightly.
-    assert!(began.elapsed() >= hold * 3 / 4, "{:?}", began.elapsed());
+    let next = hold(managers.other.lock("{c}:a", TTL).wait(PATIENCE)).await;
+    // Require only 3/4 of it, because the client's and the server's clocks can differ slightly.
+    assert!(
+        began.elapsed() >= retention * 3 / 4,
+        "{:?}",
+        began.elapsed()
+    );
     assert_eq!(next.release().await, ReleaseOutcome::Released);
 }
 

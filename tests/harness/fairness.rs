@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{Key, LockManager, LockRequest, OnDrop};
+use lock_runtime::{Key, LockManager, LockRequest};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::locks::hold;
 use crate::managers::patient;
 use crate::{PATIENCE, eventually, lock};
 
@@ -48,10 +49,7 @@ pub fn keep_ordering(
         let (locks, log) = (locks.clone(), Arc::clone(log));
         async move {
             for id in 0..u32::MAX {
-                let guard = order(&locks, format!("order:{process}:{task}:{id}"))
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(order(&locks, format!("order:{process}:{task}:{id}"))).await;
                 lock(&log).push(letter(process));
                 sleep(body).await;
                 guard.release().await;

@@ -1,9 +1,10 @@
 //! Shorthands for tests that acquire locks, and the set-ups that several suites share.
 
+use std::panic::Location;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop};
+use lock_runtime::{Key, LockError, LockGuard, LockManager, LockRequest, OnDrop};
 
 use crate::managers::{patient, patient_behind_a_proxy};
 use crate::proxy::{Command, Proxy};
@@ -48,6 +49,22 @@ pub async fn backends() -> [Backend; 2] {
             other_process: memory,
         },
     ]
+}
+
+/// Acquires a lock that the test expects to get. Dropping the guard releases it.
+///
+/// # Panics
+///
+/// If the request fails. The message includes the caller's location.
+#[track_caller]
+pub fn hold(request: LockRequest) -> impl Future<Output = LockGuard> + Send {
+    let caller = Location::caller();
+    async move {
+        match request.acquire(OnDrop::Release).await {
+            Ok(guard) => guard,
+            Err(error) => panic!("{caller}: the lock was not acquired: {error:?}"),
+        }
+    }
 }
 
 /// Acquires an exclusive lock for [`TTL`], without waiting.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use lock_runtime::{
     Key, LockError, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::{patient, patient_connection};
 use tests::monitor::{Executed, Monitor};
 use tests::server::RedisServer;
@@ -178,19 +179,14 @@ async fn exercise_exclusive_locks(
 
     // Extend a lease manually, release it by dropping the guard, and let another lease renew
     // automatically.
-    let guard = take("extended").acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(take("extended")).await;
     guard.extend(TTL * 2).await.unwrap();
     drop(guard);
     eventually("the dropped guard's key is gone", PATIENCE, async || {
         !server.exists("lock:extended").await
     })
     .await;
-    let guard = locks
-        .lock("renewed", Duration::from_secs(3))
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("renewed", Duration::from_secs(3)).renew()).await;
     let renews = |command: &Executed| {
         command.is("PEXPIRE") && command.args.contains(&"lock:renewed".to_owned())
     };
@@ -200,24 +196,15 @@ async fn exercise_exclusive_locks(
     // Acquire multi-key locks, and retain their keys with `hold_after_ok` and `hold_at_least`.
     reserve(&locks).await.unwrap();
     let several = || locks.lock_all(["stock:a", "stock:b"], TTL).wait(PATIENCE);
-    let guard = several()
-        .hold_at_least(Duration::from_millis(20))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(several().hold_at_least(Duration::from_millis(20))).await;
     guard.extend(TTL * 2).await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
-    several()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(several()).await.release().await;
 
     // Lose a lease. The holder notices the loss through `CLIENT TRACKING` if the ACL user may use
     // it, and otherwise at the local deadline.
     if has_tracking {
-        let guard = take("lost").acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(take("lost")).await;
         let checks_key = |command: &Executed| {
             command.is("GET") && command.args.contains(&"lock:lost".to_owned())
         };
@@ -231,11 +218,7 @@ async fn exercise_exclusive_locks(
             .expect("the holder should notice the deleted key");
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
     } else {
-        let guard = locks
-            .lock("lost", Duration::from_secs(3))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("lost", Duration::from_secs(3))).await;
         guard.lost().await;
         // The outcome of the release is not checked, because the key may still exist just after the
         // local deadline.
@@ -246,7 +229,7 @@ async fn exercise_exclusive_locks(
     server.script_flush().await;
     pay(&locks, 3, Duration::ZERO).await.unwrap();
     server.script_flush().await;
-    let guard = take("extended").acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(take("extended")).await;
     guard.extend(TTL * 2).await.unwrap();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 
@@ -267,12 +250,8 @@ async fn exercise_extra_locks(acl: &AclUser, server: &RedisServer) -> Vec<Execut
 
     // Acquire a read lock and a permit, check that conflicting calls are rejected, and then
     // exercise `extend`, `lost`, `release` and `hold_at_least`.
-    let reader = take("doc").shared().acquire(OnDrop::Release).await.unwrap();
-    let one_of_two = take("doc")
-        .permits(2)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let reader = hold(take("doc").shared()).await;
+    let one_of_two = hold(take("doc").permits(2)).await;
     assert!(
         take("doc")
             .permits(2)
@@ -293,18 +272,14 @@ async fn exercise_extra_locks(acl: &AclUser, server: &RedisServer) -> Vec<Execut
     assert!(watched.is_none(), "the lease should not be lost");
     assert_eq!(reader.release().await, ReleaseOutcome::Released);
     assert_eq!(one_of_two.release().await, ReleaseOutcome::Released);
-    let held = take("doc")
-        .shared()
-        .hold_at_least(Duration::from_millis(50))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(
+        take("doc")
+            .shared()
+            .hold_at_least(Duration::from_millis(50)),
+    )
+    .await;
     assert_eq!(held.release().await, ReleaseOutcome::Released);
-    let writer = take("doc")
-        .wait(PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let writer = hold(take("doc").wait(PATIENCE)).await;
     assert!(
         take("doc")
             .shared()
@@ -317,7 +292,7 @@ async fn exercise_extra_locks(acl: &AclUser, server: &RedisServer) -> Vec<Execut
 
     // Acquire fenced locks, with and without a hash tag in the key.
     for key in ["order:1", "{order:1}:x"] {
-        let fenced = take(key).fenced().acquire(OnDrop::Release).await.unwrap();
+        let fenced = hold(take(key).fenced()).await;
         assert!(fenced.fence().is_some());
         assert_eq!(fenced.release().await, ReleaseOutcome::Released);
     }
@@ -500,11 +475,7 @@ async fn wait_queue_permissions_are_sufficient_and_minimal() {
         eventually("the queue has the expected length", PATIENCE, has_length).await;
     };
 
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     // Two waiters of one manager share one position in the Redis queue. When `cancelled` is
     // aborted, `next` inherits that position.
     let cancelled = spawn_waiter(other);
@@ -521,22 +492,14 @@ async fn wait_queue_permissions_are_sufficient_and_minimal() {
         );
     }
     // Hand the lock from one waiter to the next, 20 times, within one manager.
-    let mut held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let mut held = hold(one.lock("order:1", TTL)).await;
     for waiter in [(); 20].map(|()| spawn_waiter(one)) {
         assert_eq!(held.release().await, ReleaseOutcome::Released);
         held = waiter.await.unwrap().unwrap();
     }
     assert_eq!(held.release().await, ReleaseOutcome::Released);
     // Cancel the only waiter, so that its manager removes it from the Redis queue.
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     let cancelled = spawn_waiter(other);
     queued(1).await;
     cancelled.abort();

@@ -8,6 +8,7 @@ use lock_runtime::{LockManager, OnDrop};
 use tests::bystanders::{Harm, MARGIN, check};
 use tests::call_log::{Call, CallHistory, CallLog, Outcome};
 use tests::history::Mode;
+use tests::locks::hold;
 use tests::temp_dir;
 
 const LONGEST_IDLE: Duration = Duration::from_millis(1300);
@@ -243,11 +244,7 @@ async fn call_log_file_records_granted_rejected_and_abandoned_calls() {
     let begin = || log.begin(&["a".to_owned(), "b".to_owned()], Mode::Permits(2), ms(5));
 
     let granted = begin();
-    let _guard = locks
-        .lock("a", ms(60_000))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _guard = hold(locks.lock("a", ms(60_000))).await;
     granted.granted();
     begin().failed(
         &locks

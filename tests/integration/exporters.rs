@@ -4,7 +4,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
+use tests::locks::hold;
 use tests::process::ran_in_separate_process;
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, Service as _, service_fn};
@@ -66,11 +67,7 @@ async fn both_exporters_render_every_metric() {
     let locks = LockManager::in_memory();
     locks.scope(overruns()).await.unwrap_err();
     assert!(locks.scope(never_ends(1)).now_or_never().is_none());
-    let _held = locks
-        .lock("report", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(locks.lock("report", TTL)).await;
 
     let series = render();
     // That counter needs a process that cannot start a thread.
@@ -142,11 +139,7 @@ async fn request_that_stops_after_its_charge_is_counted() {
     }
     let render = install_exporters();
     let locks = LockManager::in_memory();
-    let stock = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let stock = hold(locks.lock("order:1", TTL)).await;
     leave_request(&locks, async { Ok(()) });
     leave_request(&locks, never_ends(1));
     leave_request(&locks, async { panic!("on purpose") });

@@ -8,6 +8,7 @@ use lock_runtime::{
     Faults, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreErrorKind,
     redis_lock,
 };
+use tests::locks::hold;
 use tokio::time::Instant;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -139,11 +140,7 @@ async fn outage_and_slow_backend_return_unavailable() {
         (LockErrorKind::Unavailable, Some(StoreErrorKind::Connection))
     );
     tokio::time::sleep(SECOND).await;
-    let held = locks
-        .lock("order:7", 30 * SECOND)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("order:7", 30 * SECOND)).await;
     faults.go_down();
     tokio::time::sleep(SECOND).await;
     let extended = held.extend(30 * SECOND).await.unwrap_err();
@@ -278,12 +275,7 @@ async fn waiting_call_fails_only_if_the_outage_outlasts_its_wait_limit() {
 #[tokio::test(start_paused = true)]
 async fn remaining_keys_of_a_lost_lease_expire() {
     let (locks, faults) = memory();
-    let _guard = locks
-        .lock_all(["a", "b"], 10 * SECOND)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _guard = hold(locks.lock_all(["a", "b"], 10 * SECOND).renew()).await;
     assert!(faults.take_away("a"));
     tokio::time::sleep(10 * SECOND).await;
     assert_eq!(locks.inspect("b").await.unwrap(), None);

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use lock_runtime::{LockError, LockManager, ReleaseOutcome, redis_lock};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::monitor::{Executed, Monitor};
 use tests::process::Process;
@@ -484,12 +485,7 @@ async fn two_queueing_processes_do_not_starve_a_polling_redis_py_client() {
             let holds = Arc::clone(&holds);
             tokio::spawn(async move {
                 loop {
-                    let guard = locks
-                        .lock("order:1", LONG)
-                        .wait(LONG)
-                        .acquire(OnDrop::Release)
-                        .await
-                        .unwrap();
+                    let guard = hold(locks.lock("order:1", LONG).wait(LONG)).await;
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     assert_eq!(guard.release().await, ReleaseOutcome::Released);
                     holds[task % 2].fetch_add(1, Ordering::Relaxed);

@@ -9,6 +9,7 @@ use lock_runtime::{
     redis_lock, set_global_manager,
 };
 use tests::events;
+use tests::locks::hold;
 use tests::managers::{both, patient, patient_behind_a_proxy};
 use tests::monitor::Monitor;
 use tests::poll::poll_once;
@@ -137,13 +138,7 @@ async fn lock_manager_current_returns_the_enclosing_scopes_manager() {
     let locks = LockManager::builder().prefix("scoped:").build_in_memory();
     let key = locks.scope(async {
         let current = LockManager::current().expect("a scope should have a current manager");
-        current
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .key()
-            .to_owned()
+        hold(current.lock("order:1", TTL)).await.key().to_owned()
     });
     assert_eq!(key.await, "scoped:order:1");
     assert!(
@@ -183,11 +178,7 @@ fn connections_close_with_their_runtimes() {
     let locks = main.block_on(patient().connect(&server.url())).unwrap();
     for _ in 0..100 {
         runtime().block_on(async {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         });
     }
@@ -256,11 +247,7 @@ async fn manager_on_a_user_supplied_connection_opens_no_other_connection() {
     let server = RedisServer::start().await;
     let locks = patient().build_on(server.connection().await);
     assert_eq!(server.connections().await, 1);
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert!(
         locks
             .lock("order:1", TTL)
@@ -279,16 +266,8 @@ async fn manager_on_a_user_supplied_connection_opens_no_other_connection() {
 #[tokio::test]
 async fn shutdown_completes_releases_and_rejects_new_calls() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    let held = locks
-        .lock("held", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let dropped = locks
-        .lock("dropped", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("held", TTL)).await;
+    let dropped = hold(locks.lock("dropped", TTL)).await;
     proxy.requests(Flow::Hold);
     drop(dropped);
     assert!(server.exists("lock:dropped").await);
@@ -325,11 +304,7 @@ async fn shutdown_completes_releases_and_rejects_new_calls() {
 async fn shutdown_reports_unfinished_releases() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     server.pause();
     drop(guard);
     let unfinished = locks.shutdown(Duration::from_millis(50)).await.unwrap_err();
@@ -356,11 +331,7 @@ async fn password_never_appears_in_output() {
         format!("{locks:?}"),
         format!("{:?}", locks.lock("order:1", TTL)),
     ];
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     outputs.push(format!("{guard:?}"));
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     server.kill().await;
@@ -537,11 +508,7 @@ mod on_a_paused_clock {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = patient().connect(&proxy.url()).await.unwrap();
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         proxy.replies(Flow::Hold);
         tokio::time::pause();
         assert_mentions_paused_clock(&guard.extend(TTL * 2).await.unwrap_err());
@@ -582,11 +549,7 @@ fn host_name_resolves_when_blocking_pool_is_full() {
     let locks = full.block_on(patient().connect(&url)).unwrap();
     let lock_and_release = || {
         full.block_on(async {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         });
     };
@@ -672,11 +635,7 @@ mod shutdown_with_pending_work {
     async fn shutdown_fails_waiters_in_the_local_queue() {
         let (server, managers) = both().await;
         for locks in &managers {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             let wait = |_| {
                 Box::pin(
                     locks
@@ -778,12 +737,7 @@ async fn thread_of_a_dropped_manager_exits_after_its_last_lease() {
     for (is_server_down, ttl) in [(false, TTL), (true, PATIENCE / 2)] {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks
-            .lock("order:1", ttl)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", ttl).renew()).await;
         drop(locks);
         eventually("the thread runs", PATIENCE, async || has_thread()).await;
         if is_server_down {

@@ -13,7 +13,7 @@ const TTL: std::time::Duration = std::time::Duration::from_mins(1);
     reason = "the example's `copy_to_warehouse` is a placeholder"
 )]
 mod from_set_nx {
-    use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -25,11 +25,7 @@ mod from_set_nx {
         let new = patient().connect(&server.url()).await.unwrap();
         let mut old = patient_connection(&redis::Client::open(server.url()).unwrap()).await;
 
-        let held = new
-            .lock("order:7", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held = hold(new.lock("order:7", TTL)).await;
         let error = sync_order(&mut old, 7, "old").await.unwrap_err();
         assert_eq!(error.to_string(), "busy");
         assert_eq!(held.release().await, ReleaseOutcome::Released);
@@ -198,7 +194,7 @@ mod from_redisson {
 }
 
 mod from_rslock {
-    use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -233,11 +229,7 @@ mod from_rslock {
         assert!(error.downcast::<LockError>().unwrap().is_busy());
         old.unlock(&held_by_old).await;
 
-        let held_by_new = new
-            .lock("order:7", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held_by_new = hold(new.lock("order:7", TTL)).await;
         assert!(before(&old, 7).await.is_err());
         assert_eq!(held_by_new.release().await, ReleaseOutcome::Released);
 

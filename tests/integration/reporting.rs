@@ -21,8 +21,9 @@ mod warnings;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::PATIENCE;
+use tests::locks::hold;
 
 #[redis_lock(key = "order:<id>", ttl = "10s", manager = locks, tag = "trace-9")]
 async fn work(locks: &LockManager, id: u64, seconds: u64) -> Result<(), LockError> {
@@ -36,11 +37,7 @@ async fn work(locks: &LockManager, id: u64, seconds: u64) -> Result<(), LockErro
 /// `is_lost()` becomes `true` before that. The thread runs one task at a time, so it completes a
 /// later release only after it has queued them.
 async fn wait_until_losses_are_queued(locks: &LockManager) {
-    let guard = locks
-        .lock("later", PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("later", PATIENCE)).await;
     // Outside a runtime, the release is left to the manager's thread.
     thread::spawn(|| drop(guard)).join().unwrap();
     // The harness's timer does not exist in a forked child.

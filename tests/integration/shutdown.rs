@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use lock_runtime::{
     LockError, LockManager, OnDrop, StoreErrorKind, redis_lock, set_global_manager,
 };
+use tests::locks::hold;
 use tests::managers::{both, patient, patient_connection};
 use tests::poll::poll_once;
 use tests::process::Process;
@@ -497,11 +498,7 @@ mod manager_shutdown {
     async fn shutdown_fails_all_waiters_immediately() {
         let (server, managers) = both().await;
         for locks in &managers {
-            let held = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let held = hold(locks.lock("order:1", TTL)).await;
             let mut waiters = Vec::new();
             for _ in 0..3 {
                 waiters.push(tokio::spawn(

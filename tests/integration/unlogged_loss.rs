@@ -6,7 +6,8 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use futures_util::FutureExt as _;
-use lock_runtime::{Key, LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, ReleaseOutcome, redis_lock};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::process::{ONE_TEST_PASSED, Process};
 use tests::proxy::{Fault, Flow, Proxy};
@@ -111,9 +112,9 @@ async fn service() {
         "renewed" => renewed(&locks, key, &server).await.unwrap(),
         "background" => background(&locks, key).await.unwrap(),
         "in memory" => overrun(&LockManager::in_memory(), key).await.unwrap(),
-        "no loss" => drop(locks.lock(key, TTL).acquire(OnDrop::Release).await.unwrap()),
+        "no loss" => drop(hold(locks.lock(key, TTL)).await),
         "unknown" => {
-            let guard = locks.lock(key, TTL).acquire(OnDrop::Release).await.unwrap();
+            let guard = hold(locks.lock(key, TTL)).await;
             let key = guard.key().to_owned();
             proxy.next_where(move |command| command.is_script_on(&key), Fault::CutReply);
             assert_eq!(guard.release().await, ReleaseOutcome::Unknown);
@@ -121,12 +122,7 @@ async fn service() {
         "locked standard error" => {
             let _locked = io::stderr().lock();
             let ttl = Duration::from_secs(3);
-            let bystander = locks
-                .lock("bystander", ttl)
-                .renew()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let bystander = hold(locks.lock("bystander", ttl).renew()).await;
             renewed(&locks, key, &server).await.unwrap();
             assert!(tokio::time::timeout(ttl, bystander.lost()).await.is_err());
             assert_eq!(bystander.release().await, ReleaseOutcome::Released);
@@ -134,11 +130,7 @@ async fn service() {
         _ => panic!("unknown case {case}"),
     };
     if case.starts_with("exit") {
-        let guard = locks
-            .lock("import", Duration::from_secs(1))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("import", Duration::from_secs(1))).await;
         eventually("the lease expires", PATIENCE, async || guard.is_lost()).await;
         proxy.replies(Flow::Hold);
         if case == "exit during the release" {

@@ -1,8 +1,8 @@
 //! Tests of the `redis-lock` command's connection flags, its use by read-only ACL users, and its
 //! error messages.
 
-use lock_runtime::OnDrop;
 use tests::cluster::start_single;
+use tests::locks::hold;
 use tests::tls::{Authority, TlsFiles};
 use tests::{free_port, temp_dir};
 
@@ -12,17 +12,8 @@ use super::*;
 async fn read_only_acl_user_can_use_the_ls_and_show_subcommands() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let order = locks
-        .lock("order", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let reader = locks
-        .lock("report", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let order = hold(locks.lock("order", TTL)).await;
+    let reader = hold(locks.lock("report", TTL).shared()).await;
     let url = server.url_with("viewer", "password");
     let create_user = async |rules: &str| {
         let command = format!("ACL SETUSER viewer reset on >password {rules}");

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use lock_runtime::OnDrop;
 use tests::PATIENCE;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::process::Process;
 use tests::proxy::{Fault, Proxy};
@@ -21,17 +22,8 @@ async fn ls_and_show_print_text_and_json() {
         .unwrap();
     let (status, table, _) = run(&server, &["ls"]).await;
     assert_eq!((status, table.lines().count()), (0, 1), "{table}");
-    let order = locks
-        .lock("order:123", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let slot = locks
-        .lock("gateway", TTL)
-        .permits(3)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let order = hold(locks.lock("order:123", TTL)).await;
+    let slot = hold(locks.lock("gateway", TTL).permits(3)).await;
 
     let (_, table, _) = run(&server, &["ls"]).await;
     let words = |line: &str| {
@@ -111,24 +103,9 @@ async fn ls_shows_lock_kinds_and_holder_counts() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let _guards = [
-        locks
-            .lock("a", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-        locks
-            .lock("a", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-        locks
-            .lock("b", TTL)
-            .permits(3)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
+        hold(locks.lock("a", TTL).shared()).await,
+        hold(locks.lock("a", TTL).shared()).await,
+        hold(locks.lock("b", TTL).permits(3)).await,
     ];
     server.set_px("lock:c", "another", 60_000).await;
     server.call::<i64>(&["HSET", "lock:d", "a", "1"]).await;

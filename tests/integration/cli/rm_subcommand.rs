@@ -1,6 +1,7 @@
 //! `redis-lock rm`, and the command line that is suggested for it.
 
-use lock_runtime::{OnDrop, ReleaseOutcome};
+use lock_runtime::ReleaseOutcome;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::server::RedisServer;
 
@@ -37,11 +38,7 @@ async fn suggested_rm_command_keeps_the_connection_flags() {
 async fn rm_requires_the_matching_token() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let order = locks
-        .lock("order:123", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let order = hold(locks.lock("order:123", TTL)).await;
     let (status, _, errors) = run(&server, &["rm", "order:123"]).await;
     assert_eq!(status, 1);
     assert!(

@@ -3,7 +3,7 @@
 
 use std::process::Stdio;
 
-use lock_runtime::OnDrop;
+use tests::locks::hold;
 
 use super::*;
 
@@ -52,11 +52,7 @@ async fn run_subcommand_locks_a_whole_redis_key_that_has_the_prefix_twice() {
 async fn run_and_wait_reject_a_key_with_invisible_characters() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let _held = locks
-        .lock("order:123", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(locks.lock("order:123", TTL)).await;
     for (prefix, key, cause) in [
         ("lock:", "order:123\r", "U+000D"),
         ("lock:", "order:123\n", "U+000A"),

@@ -4,8 +4,8 @@ use std::fs;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use lock_runtime::OnDrop;
 use serde_json::Value;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::process::Process;
 use tests::server::RedisServer;
@@ -134,17 +134,9 @@ async fn json_output_keeps_the_names_of_the_kinds() {
     let locks = patient().connect(&server.url()).await.unwrap();
     let lock = |key| locks.lock(key, Duration::from_mins(10));
     let _guards = [
-        lock("exclusive").acquire(OnDrop::Release).await.unwrap(),
-        lock("shared")
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-        lock("permits")
-            .permits(2)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
+        hold(lock("exclusive")).await,
+        hold(lock("shared").shared()).await,
+        hold(lock("permits").permits(2)).await,
     ];
     server.set_px("lock:other_client", "token", 600_000).await;
     server

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LockRequest, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -43,7 +44,7 @@ async fn assert_busy(locks: &LockManager, mode: Mode, stored: &str) {
 }
 
 async fn acquire_and_release(request: LockRequest) -> Option<u64> {
-    let guard = request.acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(request).await;
     let fence = guard.fence();
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     fence
@@ -141,11 +142,7 @@ async fn stored_permit_counts_towards_the_limit() {
         let [locks, other] = [connect(&server).await, connect(&server).await];
         let member = format!("{token}{suffix}");
         store_set(&server, &member).await;
-        let second = ONE_OF_2(&locks)
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let second = hold(ONE_OF_2(&locks).wait(PATIENCE)).await;
         assert_busy(&other, ONE_OF_2, &member).await;
         assert_eq!(second.release().await, ReleaseOutcome::Released);
         assert_busy(&other, WRITER, &member).await;
@@ -171,10 +168,7 @@ async fn fencing_continues_a_counter_that_is_ahead_of_the_clock() {
         assert_eq!(fence, Some(4_102_444_800_000_001), "{key}");
     }
 
-    let held = WRITER(&connect(&server).await)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(WRITER(&connect(&server).await)).await;
     let waiter = tokio::spawn(acquire_and_release(FENCED(&locks).wait(PATIENCE)));
     wait_for_waiters(&server, 1).await;
     held.release().await;
@@ -218,7 +212,7 @@ async fn leftover_entry_does_not_block_waiters_in_any_position() {
     for mode in [WRITER, FENCED, READER, ONE_OF_2] {
         for position in 0..=processes.len() {
             server.del(QUEUE).await;
-            let held = WRITER(&holder).acquire(OnDrop::Release).await.unwrap();
+            let held = hold(WRITER(&holder)).await;
             let mut waiters = Vec::new();
             for at in 0..=processes.len() {
                 if at == position {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::{Event, Recorder};
+use tests::locks::hold;
 use tokio::time::{sleep, timeout};
 use tracing::Level;
 
@@ -101,19 +102,11 @@ async fn exercise(locks: &LockManager) {
     .await
     .unwrap_err();
     overrun(locks).await.unwrap_err();
-    locks
-        .lock("limited", TTL)
-        .max_hold(TTL * 2)
-        .acquire(OnDrop::Release)
+    hold(locks.lock("limited", TTL).max_hold(TTL * 2))
         .await
-        .unwrap()
         .lost()
         .await;
-    let deleted = locks
-        .lock("deleted", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let deleted = hold(locks.lock("deleted", TTL)).await;
     assert!(faults.take_away("deleted"));
     deleted.lost().await;
 

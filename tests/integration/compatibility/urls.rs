@@ -5,8 +5,9 @@ mod settings_in_options;
 
 use std::time::Duration;
 
-use lock_runtime::{LockManagerBuilder, OnDrop};
+use lock_runtime::LockManagerBuilder;
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::server::RedisServer;
 
 /// Acquires and releases a lock. Returns the warnings about the URL, or why the lock was not in
@@ -22,11 +23,7 @@ async fn try_url(
         .connect(url)
         .await
         .map_err(|error| error.to_string())?;
-    let guard = locks
-        .lock("order:1", Duration::from_mins(1))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_mins(1))).await;
     let keyspace: String = server.call(&["INFO", "keyspace"]).await;
     guard.release().await;
     if !keyspace.contains(&format!("db{database}:keys=1")) {

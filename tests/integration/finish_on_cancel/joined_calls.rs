@@ -3,7 +3,7 @@
 
 use axum::response::IntoResponse as _;
 use futures_util::future::join_all;
-use lock_runtime::OnDrop;
+use tests::locks::hold;
 use tests::managers::both;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
@@ -53,11 +53,7 @@ fn responses(error: &LockError) -> (u16, bool, Code) {
 async fn error_is_not_retryable_once_a_sibling_has_acquired_a_lock() {
     let (_server, managers) = both().await;
     for locks in &managers {
-        let _busy = locks
-            .lock("order:busy", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let _busy = hold(locks.lock("order:busy", TTL)).await;
         for (failure, status, code) in [
             ("busy", 409, Code::FailedPrecondition),
             ("unavailable", 500, Code::Internal),
@@ -78,11 +74,7 @@ async fn error_is_not_retryable_once_a_sibling_has_acquired_a_lock() {
 #[tokio::test]
 async fn request_in_which_every_call_has_failed_can_be_retried() {
     let locks = LockManager::in_memory();
-    let _busy = locks
-        .lock("order:busy", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _busy = hold(locks.lock("order:busy", TTL)).await;
     for (failure, expected) in [
         ("busy", (409, true, Code::Aborted)),
         ("unavailable", (503, true, Code::Unavailable)),
@@ -100,11 +92,7 @@ async fn request_in_which_every_call_has_failed_can_be_retried() {
 #[tokio::test]
 async fn clone_of_the_error_changes_too() {
     let locks = LockManager::in_memory();
-    let busy = locks
-        .lock("order:busy", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let busy = hold(locks.lock("order:busy", TTL)).await;
     let (sender, clone) = oneshot::channel();
     let in_handler = locks.clone();
     let handler = async move {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use lock_runtime::{FinishOnCancelLayer, LockError, LockManager, OnDrop, Problem};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
@@ -36,11 +37,7 @@ async fn leave_after_a_second(request: impl Future) {
 #[tokio::test(start_paused = true)]
 async fn request_is_dropped_before_its_first_lock() {
     let (locks, layer, shop) = open();
-    let held = locks
-        .lock("stock", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("stock", TTL)).await;
     let own = Arc::clone(&shop);
     leave_after_a_second(layer.protect(async move { own.reserve_stock().await })).await;
     held.release().await;
@@ -78,11 +75,7 @@ async fn request_that_is_dropped_between_two_locks_finishes_before_shutdown_retu
 async fn error_after_the_first_lock_is_not_retryable() {
     let (locks, layer, shop) = open();
     shop.let_gateway_reply();
-    let _held = locks
-        .lock("stock", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(locks.lock("stock", TTL)).await;
     let error = layer.protect(checkout(shop)).await.unwrap_err();
     assert!(error.is_busy() && !error.is_retryable(), "{error}");
 }
@@ -105,7 +98,7 @@ async fn panic_releases_the_lock_and_is_reported() {
         let (locks, layer, _) = open();
         let lock = locks.lock("order:1", TTL);
         let request = layer.protect(async {
-            let _guard = lock.acquire(OnDrop::Release).await.unwrap();
+            let _guard = hold(lock).await;
             sleep(2 * SECOND).await;
             panic!("the handler has a bug");
         });
@@ -201,11 +194,7 @@ async fn spawn_from_a_request(
 async fn spawned_job_is_a_separate_request_only_if_its_task_calls_protect() {
     for protects_in_task in [true, false] {
         let (locks, layer, shop) = open();
-        let held = locks
-            .lock("stock", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held = hold(locks.lock("stock", TTL)).await;
         let spawn_job = || {
             let shop = Arc::clone(&shop);
             let job = async move { shop.reserve_stock().await };

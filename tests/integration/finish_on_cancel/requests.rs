@@ -6,6 +6,7 @@ use std::pin::pin;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use lock_runtime::{Key, OnDrop, StoreErrorKind};
+use tests::locks::hold;
 use tests::poll::poll_once;
 use tower::{Layer as _, Service as _, service_fn};
 use tracing::Instrument as _;
@@ -60,11 +61,7 @@ async fn request_without_a_lock_is_dropped() {
 #[tokio::test]
 async fn request_that_waits_for_its_first_lock_is_dropped() {
     let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Attribute));
-    let held = locks
-        .lock("stock", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("stock", TTL)).await;
     let in_handler = Arc::clone(&shop);
     let waiter = async move { in_handler.reserve_stock().await };
     assert!(is_dropped(&locks, waiter.boxed()));
@@ -149,11 +146,7 @@ async fn lock_under_a_nested_layer_protects_the_outer_request() {
 async fn cancelled_wait_for_a_further_lock_is_a_warning() {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let _stock = locks
-        .lock("stock", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _stock = hold(locks.lock("stock", TTL)).await;
     let (order, stock) = (locks.lock("order:7", TTL), locks.lock("stock", TTL));
     let handler = async move {
         order.acquire(OnDrop::Release).await?.release().await;
@@ -183,11 +176,7 @@ async fn try_join_drops_the_other_calls_and_is_named_in_the_warning() {
     for (stops_early, expected) in [(false, 3), (true, 0)] {
         let (recorder, _installed) = Recorder::install();
         let (locks, paid) = (LockManager::in_memory(), Arc::new(AtomicUsize::new(0)));
-        let _busy = locks
-            .lock("order:4", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let _busy = hold(locks.lock("order:4", TTL)).await;
         let payments = [1, 2, 3, 4].map(|order_id| pay(order_id, Arc::clone(&paid)));
         let handler = async move {
             if stops_early {
@@ -223,11 +212,7 @@ async fn moved_request_reenters_its_own_lock() {
 #[tokio::test]
 async fn shutdown_lets_only_protected_requests_acquire_more_locks() {
     let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Attribute));
-    let stock = locks
-        .lock("stock", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let stock = hold(locks.lock("stock", TTL)).await;
     shop.leave_when_charged(checkout(&locks, &shop)).await;
     let mut shutdown = pin!(locks.shutdown(PATIENCE));
     assert!(poll_once(shutdown.as_mut()).is_pending());
@@ -376,11 +361,7 @@ async fn actix_request_that_is_dropped_outside_a_worker_is_logged() {
 async fn busy_second_lock_is_a_warning_only_without_a_client() {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let _stock = locks
-        .lock("stock", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _stock = hold(locks.lock("stock", TTL)).await;
 
     let shop = Shop::new(Api::Attribute);
     shop.let_gateway_reply();
@@ -438,12 +419,7 @@ async fn max_hold_frees_the_lock_of_a_moved_request_that_hangs() {
     let locks = LockManager::in_memory();
     tokio::time::pause();
     assert!(!is_dropped(&locks, hangs().boxed()));
-    let next = locks
-        .lock("order:7", TTL)
-        .wait(TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let next = hold(locks.lock("order:7", TTL).wait(TTL)).await;
     next.release().await;
     let unfinished = locks.shutdown(Duration::ZERO).await.unwrap_err();
     assert_eq!(unfinished.requests, 1);

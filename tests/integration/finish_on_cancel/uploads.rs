@@ -4,6 +4,7 @@ use axum::Router;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use lock_runtime::OnDrop;
 use tests::clock::timeout;
+use tests::locks::hold;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
@@ -141,11 +142,7 @@ async fn cancel_upload(
 ) -> Option<Step> {
     let (recorder, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let client_is_present = locks
-        .lock("client", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let client_is_present = hold(locks.lock("client", TTL)).await;
     let (routes, mut steps) = routes(method);
     let address = serve(host, layer, &locks, routes).await;
     let endpoint = Endpoint::new(format!("http://{address}")).unwrap();

@@ -7,7 +7,8 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode as ActixStatus;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock, skip_done};
+use lock_runtime::{LockError, LockManager, redis_lock, skip_done};
+use tests::locks::hold;
 use tests::managers::both;
 
 type Outcome<T> = Result<T, LockError>;
@@ -110,7 +111,7 @@ async fn delivery_whose_nested_lock_was_busy_is_repeated() {
     let (_server, managers) = both().await;
     for locks in managers {
         let wallet = locks.lock("wallet", Duration::from_mins(1));
-        let wallet = wallet.acquire(OnDrop::Release).await.unwrap();
+        let wallet = hold(wallet).await;
         assert_eq!(handler(&locks).await.unwrap(), 409);
         wallet.release().await;
         assert_eq!(handler(&locks).await.unwrap(), 201);

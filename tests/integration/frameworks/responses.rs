@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use lock_runtime::{Key, OnDrop};
+use tests::locks::hold;
 
 use super::*;
 
@@ -246,11 +247,7 @@ async fn retry_after_is_one_second_unless_the_key_is_retained() {
         Ok(())
     }
     let locks = LockManager::in_memory();
-    let _held = locks
-        .lock("order:7", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(locks.lock("order:7", TTL)).await;
     let seconds = |outcome: Result<(), LockError>| {
         lock_runtime::Problem::from(outcome.unwrap_err())
             .retry_after()
@@ -419,11 +416,7 @@ async fn retained_key_is_retryable_unless_its_work_is_done_or_partly_done() {
     let locks = LockManager::in_memory();
     locks.scope(pay(&[1])).await.unwrap();
     locks.scope(refresh()).await.unwrap();
-    let _running = locks
-        .lock("payment:3", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _running = hold(locks.lock("payment:3", TTL)).await;
     for (outcome, expected) in [
         (locks.scope(pay(&[1])).await, false),
         (locks.scope(pay(&[1, 2])).await, false),
@@ -494,7 +487,6 @@ mod with_actix {
 }
 
 mod with_tonic {
-    use lock_runtime::OnDrop;
     use tonic::transport::{Endpoint, Server, server::TcpIncoming};
     use tonic::{Code, Request, Response, Status};
 
@@ -530,11 +522,7 @@ mod with_tonic {
             .unwrap();
 
         assert_eq!(call(&channel, 7).await, Ok(7));
-        let held = locks
-            .lock("order:7", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held = hold(locks.lock("order:7", TTL)).await;
         let (code, message) = call(&channel, 7).await.unwrap_err();
         assert_eq!(code, Code::Aborted);
         assert!(!message.contains("order"), "{message}");

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{Credentials, LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Credentials, LockGuard, LockManager, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
@@ -30,12 +31,7 @@ async fn export_that_locks_standard_output_keeps_its_lock() {
     tracing_subscriber::fmt().init();
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let export = locks
-        .lock("export", SHORT_TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let export = hold(locks.lock("export", SHORT_TTL).renew()).await;
     let output = io::stdout().lock();
     sleep(LONG_HOLD).await;
     let holder = server.get(export.key()).await;
@@ -59,7 +55,7 @@ async fn slow_renewal_is_survived_while_the_log_is_a_full_pipe() {
     let builder = patient().response_timeout(Duration::from_millis(500));
     let locks = builder.connect(&server.url()).await.unwrap();
     let lock = locks.lock("export", TTL).wait(PATIENCE);
-    let export = lock.renew().acquire(OnDrop::Release).await.unwrap();
+    let export = hold(lock.renew()).await;
     // The first renewal is due in this pause, and outlasts the response timeout.
     sleep(TTL / 5).await;
     server.pause();
@@ -117,13 +113,9 @@ async fn cause_renewal_events(
 ) -> [LockGuard; 3] {
     let renewed = |key| locks.lock(key, SHORT_TTL).renew();
     let guards = [
-        renewed("gone").acquire(OnDrop::Release).await.unwrap(),
-        renewed("limited")
-            .max_hold(SHORT_TTL * 2)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-        renewed("rejected").acquire(OnDrop::Release).await.unwrap(),
+        hold(renewed("gone")).await,
+        hold(renewed("limited").max_hold(SHORT_TTL * 2)).await,
+        hold(renewed("rejected")).await,
     ];
     server.del("lock:gone").await;
     let error = Fault::error("ERR rejected");
@@ -143,11 +135,7 @@ async fn cause_release_events(locks: &LockManager, server: &RedisServer, proxy: 
         ("expired", None),
         ("taken", None),
     ] {
-        let guard = locks
-            .lock(key, LONG_TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(key, LONG_TTL)).await;
         let full_key = guard.key().to_owned();
         match (key, fault) {
             (_, Some(fault)) => proxy.next_where(move |it| it.is_script_on(&full_key), fault),
@@ -157,11 +145,7 @@ async fn cause_release_events(locks: &LockManager, server: &RedisServer, proxy: 
         release_on_the_managers_thread(locks, guard);
     }
     let ttl = Duration::from_secs(3);
-    let tight = locks
-        .lock("tight", ttl)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let tight = hold(locks.lock("tight", ttl)).await;
     server.call::<i64>(&["PERSIST", tight.key()]).await;
     sleep(ttl * 81 / 100).await;
     release_on_the_managers_thread(locks, tight);
@@ -189,7 +173,7 @@ async fn no_event_of_the_managers_thread_stops_renewal() {
     logger::wait_for_a_blocked_write().await;
     proxy.accept_new_connections();
     let lock = locks.lock("bystander", SHORT_TTL).wait(PATIENCE);
-    let bystander = lock.renew().acquire(OnDrop::Release).await.unwrap();
+    let bystander = hold(lock.renew()).await;
     let long_hold = sleep(LONG_HOLD);
 
     let _lost = cause_renewal_events(&locks, &server, &proxy).await;

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{panic, thread};
 
-use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockManager, redis_lock};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::both;
 use tests::process::ran_in_separate_process;
 use tests::{PATIENCE, eventually};
@@ -73,11 +74,7 @@ async fn events_of_an_ending_thread_are_logged() {
     end_thread_during(|lost| import(redis.clone(), "redis", lost)).await;
     end_thread_during(|lost| read(redis.clone(), "released", lost)).await;
     end_thread_during(|lost| read(memory, "memory", lost)).await;
-    let guard = redis
-        .lock("moved", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(redis.lock("moved", TTL)).await;
     end_thread_during(async move |lost| {
         let _guard = guard;
         overrun(lost).await
@@ -108,11 +105,7 @@ async fn events_of_an_ending_thread_are_logged() {
 async fn running_thread_logs_an_overrun_with_its_own_subscriber_and_span() {
     let (events, _installed) = Recorder::install();
     let (_server, [locks, _]) = both().await;
-    let guard = locks
-        .lock("import", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("import", TTL)).await;
     eventually("the lease expires", PATIENCE, async || guard.is_lost()).await;
     tracing::info_span!("job").in_scope(|| drop(guard));
     let event = events.events().pop().unwrap();

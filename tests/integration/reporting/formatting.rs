@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
+use tests::locks::hold;
 
 use super::work;
 
@@ -29,7 +30,7 @@ async fn snapshot_displays_one_line_per_holder_and_waiter() {
 async fn debug_output_identifies_requests_leases_and_faults() {
     let locks = LockManager::in_memory();
     let request = || locks.lock("order:7", Duration::from_secs(10));
-    let guard = request().acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(request()).await;
     for (shown, part) in [
         (format!("{:?}", request()), "ttl: 10s"),
         (format!("{:?}", *guard), guard.token()),

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tracing::Level;
 
 use super::work;
@@ -111,12 +112,12 @@ async fn background_release_is_reported() {
 async fn acquisitions_are_reported_by_outcome() {
     let (events, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let held = locks
-        .lock("order:7", Duration::from_mins(1))
-        .wait(Duration::ZERO)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(
+        locks
+            .lock("order:7", Duration::from_mins(1))
+            .wait(Duration::ZERO),
+    )
+    .await;
     let error = work(&locks, 7, 0).await.unwrap_err();
     for part in ["lock:order:7", "order:<id>", "integration::reporting::work"] {
         assert!(error.to_string().contains(part), "{error}");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use metrics_util::CompositeKey;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use tests::locks::hold;
 
 use super::work;
 
@@ -162,11 +163,7 @@ async fn usage_errors_and_losses_are_counted() {
         .acquire(OnDrop::Release)
         .await
         .unwrap_err();
-    let guard = locks
-        .lock("order:7", Duration::from_secs(10))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:7", Duration::from_secs(10))).await;
     assert!(locks.faults().unwrap().take_away("order:7"));
     guard.lost().await;
     let mut counted = BTreeMap::new();

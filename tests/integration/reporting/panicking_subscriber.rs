@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use tests::locks::hold;
 use tests::poll::drop_after;
 use tests::process::{is_alone, ran_in_separate_process};
 use tests::proxy::{Fault, Proxy};
@@ -253,11 +254,7 @@ async fn lock_errors_keep_their_kind_when_the_subscriber_panics() {
         return;
     }
     let (server, proxy, [locks, memory]) = setup().await;
-    let held = memory
-        .lock("boom:busy", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(memory.lock("boom:busy", TTL)).await;
     assert!(awaited(&memory, "busy").await.unwrap_err().is_busy());
     drop(held);
     server
@@ -326,11 +323,8 @@ async fn release_of_a_lost_lock_leaves_the_key_unchanged_despite_subscriber_pani
         let key = format!("lock:boom:{place}");
         for unawaited in [false, true] {
             let locks = connect(&proxy).await;
-            let guard = locks
-                .lock(lock_runtime::Key::verbatim(format!("boom:{place}")), TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard =
+                hold(locks.lock(lock_runtime::Key::verbatim(format!("boom:{place}")), TTL)).await;
             server.del(&key).await;
             if let Some(foreign) = foreign {
                 server.set_px(&key, foreign, 60_000).await;
@@ -380,12 +374,7 @@ async fn panic_while_reporting_one_lease_does_not_stop_other_renewals() {
         guards.push(renewed(format!("n:{n}")).await.unwrap());
     }
     let gone = renewed("boom:gone".to_owned()).await.unwrap();
-    let held = locks
-        .lock("boom:max_hold", ttl)
-        .max_hold(ttl * 2)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("boom:max_hold", ttl).max_hold(ttl * 2)).await;
     let counted = Arc::new(tokio::sync::Notify::new());
     let loses = tokio::spawn(loses(locks.clone(), 1, Arc::clone(&counted)));
     counted.notified().await;

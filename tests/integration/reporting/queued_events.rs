@@ -8,6 +8,7 @@ use fork::{Fork, fork, waitpid};
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{Key, LockGuard, LockManager, OnDrop};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::process::{Process, ran_in_separate_process};
 use tests::server::RedisServer;
@@ -29,11 +30,7 @@ const RUNS: usize = 3;
 
 /// Returns a lock whose key another client has overwritten, which its holder does not know.
 async fn overwritten(locks: &LockManager, server: &RedisServer) -> LockGuard {
-    let guard = locks
-        .lock("import", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("import", TTL)).await;
     server.set(guard.key(), "another holder").await;
     guard
 }
@@ -47,7 +44,7 @@ async fn delete(url: &str, guard: &LockGuard) {
 /// Returns a lock whose loss the manager's thread has found, but may not have queued yet.
 async fn lost(locks: &LockManager, url: &str, key: &str) -> LockGuard {
     let lock = locks.lock(Key::verbatim(key), Duration::from_secs(3));
-    let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(lock.renew()).await;
     delete(url, &guard).await;
     // The harness's timer does not exist in a forked child.
     while !guard.is_lost() {
@@ -135,13 +132,7 @@ async fn thread_that_ends_waits_for_the_event_of_its_release() {
     let locks = patient().connect(&server.url()).await.unwrap();
     // The loss of an in-memory lock, as in another test, does not shorten the wait.
     let memory = LockManager::in_memory();
-    memory
-        .lock("short", SLOW_LINE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .lost()
-        .await;
+    hold(memory.lock("short", SLOW_LINE)).await.lost().await;
     for run in 1..=RUNS {
         let guard = overwritten(&locks, &server).await;
         let began = Instant::now();
@@ -161,11 +152,7 @@ async fn program() {
     };
     logger::install(Level::DEBUG);
     let locks = patient().connect(&url).await.unwrap();
-    let other = locks
-        .lock("other", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let other = hold(locks.lock("other", TTL)).await;
     if case == "slow logger" {
         logger::set_delay(SLOW_LINE);
         delete(&url, &other).await;
@@ -176,11 +163,7 @@ async fn program() {
     logger::set_blocked(case.starts_with("blocked"));
     logger::set_delay(Duration::from_millis(15));
     let leader = if case == "blocked after the deadline" {
-        let guard = locks
-            .lock("leader", Duration::from_secs(1))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("leader", Duration::from_secs(1))).await;
         eventually("the lease expires", PATIENCE, async || guard.is_lost()).await;
         guard
     } else {
@@ -314,7 +297,7 @@ async fn managers_thread_logs_directly_if_no_thread_can_be_started() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let lock = locks.lock("import", Duration::from_secs(3));
-    let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(lock.renew()).await;
     let _no_more_threads = NoMoreThreads::begin();
     server.del(guard.key()).await;
     let line = logger::wait_for(&outcome("gone")).await;

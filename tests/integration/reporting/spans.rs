@@ -4,8 +4,9 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tokio::time::Instant;
@@ -25,11 +26,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
     }
     let (events, _installed) = Recorder::install();
     let locks = LockManager::in_memory();
-    let held = locks
-        .lock("order:7", Duration::from_mins(1))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("order:7", Duration::from_mins(1))).await;
     let release = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         held.release().await;
@@ -56,11 +53,7 @@ async fn span_includes_the_time_spent_waiting_for_the_lock() {
     );
 
     // A call that never acquires the lock also has a span.
-    let _held = locks
-        .lock("order:8", Duration::from_mins(1))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(locks.lock("order:8", Duration::from_mins(1))).await;
     assert!(waits(&locks, 8).await.unwrap_err().is_busy());
     let timeout_after = Duration::from_secs(1);
     assert!(
@@ -90,11 +83,7 @@ async fn span_records_the_token_stored_in_redis() {
     let locks = patient().connect(&server.url()).await.unwrap();
     for is_dropped in [false, true] {
         let (events, _installed) = Recorder::install();
-        let held = locks
-            .lock("order:7", Duration::from_mins(1))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held = hold(locks.lock("order:7", Duration::from_mins(1))).await;
         let mut call = pin!(waits(&locks, 7));
         assert!(poll_once(call.as_mut()).is_pending());
         let waited_with = events.spans().remove(0).fields["token"].clone();

@@ -4,7 +4,8 @@ use std::env;
 use std::process::Command;
 use std::time::Duration;
 
-use lock_runtime::{Key, OnDrop};
+use lock_runtime::Key;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -19,7 +20,7 @@ async fn lose_a_renewed_lock(key: &str) {
     let locks = patient().connect(&url).await.unwrap();
     // The first renewal finds the loss soon after the previous test has ended.
     let lock = locks.lock(Key::verbatim(key), Duration::from_secs(2));
-    let guard = lock.renew().acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(lock.renew()).await;
     let operator = patient().connect(&url).await.unwrap();
     operator.remove(guard.key(), guard.token()).await.unwrap();
     eventually("the lease is lost", PATIENCE, async || guard.is_lost()).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tracing::Level;
@@ -138,22 +139,12 @@ async fn lock_renewed_for_many_ttls_logs_repeated_still_held_warnings() {
     // The warning comes after 10 ttls and again after 20. A shorter ttl would make the test faster,
     // but a busy machine could delay a renewal until the lease is lost.
     let ttl = Duration::from_secs(3);
-    let limited = locks
-        .lock("limited", ttl)
-        .max_hold(ttl * 60)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let limited = hold(locks.lock("limited", ttl).max_hold(ttl * 60)).await;
     let is_repeat = |event: &tests::events::Event| {
         event.field("outcome") == "still_held"
             && event.field("held_ms").parse::<u64>().unwrap() >= 60_000
     };
-    let held = locks
-        .lock("report:1", ttl)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("report:1", ttl).renew()).await;
     tokio::select! {
         _ = events.wait_for_within(ttl * 40, is_repeat) => {}
         () = held.lost() => panic!("the lease was lost before the second warning"),
@@ -246,12 +237,7 @@ async fn max_hold_logs_one_warning_even_without_waiters() {
             .filter(|event| event.field("outcome") == "max_hold")
             .count()
     };
-    let guard = locks
-        .lock("order:7", ttl)
-        .max_hold(ttl * 2)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:7", ttl).max_hold(ttl * 2)).await;
     guard.lost().await;
     assert_eq!(logged(), 1);
     guard.release().await;
@@ -264,18 +250,8 @@ async fn in_memory_lock_logs_the_max_hold_warning_by_the_time_it_is_released() {
     // The ttl is so short that the waiter has not yet started to watch the holder's key.
     let locks = LockManager::in_memory();
     let ttl = Duration::from_millis(20);
-    let overdue = locks
-        .lock("order:7", ttl)
-        .max_hold(ttl * 2)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let _next = locks
-        .lock("order:7", ttl)
-        .wait(ttl * 100)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let overdue = hold(locks.lock("order:7", ttl).max_hold(ttl * 2)).await;
+    let _next = hold(locks.lock("order:7", ttl).wait(ttl * 100)).await;
     drop(overdue);
     assert_eq!(
         events

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{Key, LockError, LockErrorKind, LockManager, OnDrop, redis_lock};
+use lock_runtime::{Key, LockError, LockErrorKind, LockManager, redis_lock};
+use tests::locks::hold;
 use tests::locks::{Backend, backends, two_processes};
 use tests::managers::{both, patient};
 use tests::server::RedisServer;
@@ -13,7 +14,6 @@ const TTL: Duration = Duration::from_mins(1);
 
 /// Covers guarantee 5 (bounded time and memory).
 mod retention_longer_than_the_ttl {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -38,13 +38,8 @@ mod retention_longer_than_the_ttl {
     async fn retention_can_be_unlimited() {
         let (_server, managers) = both().await;
         for locks in &managers {
-            locks
-                .lock("job", TTL)
-                .renew()
-                .hold_at_least(Duration::MAX)
-                .acquire(OnDrop::Release)
+            hold(locks.lock("job", TTL).renew().hold_at_least(Duration::MAX))
                 .await
-                .unwrap()
                 .release()
                 .await;
             assert!(locks.inspect("job").await.unwrap().unwrap().expires_in > Some(TTL * 1000));
@@ -241,7 +236,6 @@ mod key_expressions {
 
 /// Covers guarantee 1 (mutual exclusion).
 mod conditional_locking {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -271,11 +265,7 @@ mod conditional_locking {
             service.pay(Some(7), &server).await.unwrap(),
             ["lock:order:7"]
         );
-        let _held = other
-            .lock("order:7", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let _held = hold(other.lock("order:7", TTL)).await;
         assert!(service.pay(Some(7), &server).await.unwrap_err().is_busy());
     }
 
@@ -301,11 +291,7 @@ async fn skip_handler_returns_the_default_value_only_for_busy_errors() {
 
     let (server, locks, other) = two_processes().await;
     assert_eq!(sweep(&locks).await.unwrap(), Some(3));
-    let held = other
-        .lock("sweep", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(other.lock("sweep", TTL)).await;
     assert_eq!(sweep(&locks).await.unwrap(), None);
     held.release().await;
     server.config_set("maxmemory", "1").await;
@@ -344,11 +330,7 @@ async fn manager_option_accepts_types_that_wrap_a_lock_manager() {
     }
 
     let (_server, locks, other) = two_processes().await;
-    let _held = other
-        .lock("order:7", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(other.lock("order:7", TTL)).await;
     assert_locks! {
         actix_web::web::Data<LockManager> = actix_web::web::Data::new(locks.clone());
         axum::extract::State<Arc<LockManager>> = axum::extract::State(Arc::new(locks.clone()));

@@ -8,9 +8,9 @@ use std::error::Error;
 use std::time::Duration;
 
 use lock_runtime::{
-    Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, StoreError, StoreErrorKind,
-    redis_lock,
+    Key, KeyFault, LockError, LockErrorKind, LockManager, StoreError, StoreErrorKind, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
@@ -20,11 +20,7 @@ const TTL: Duration = Duration::from_mins(1);
 /// Returns a manager whose lock `order:7` has another holder.
 async fn manager_with_held_lock() -> LockManager {
     let locks = LockManager::in_memory();
-    let guard = locks
-        .lock("order:7", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:7", TTL)).await;
     // Leak the guard, so that the lock stays held for the rest of the test.
     std::mem::forget(guard);
     locks

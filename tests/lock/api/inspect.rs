@@ -11,6 +11,7 @@ use lock_runtime::{
     TopologyKind,
 };
 use tests::cluster::ClusterSet;
+use tests::locks::hold;
 use tests::managers::{both, patient};
 use tests::monitor::{Executed, Monitor};
 use tests::quorum::QuorumSet;
@@ -43,12 +44,7 @@ async fn inspect_distinguishes_every_kind_of_lock() {
     let (server, managers) = both().await;
     for locks in &managers {
         assert_eq!(locks.inspect("order:1").await.unwrap(), None);
-        let order = locks
-            .lock("order:1", TTL)
-            .tag("trace 7")
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let order = hold(locks.lock("order:1", TTL).tag("trace 7")).await;
         let found = inspect_held(locks, "order:1").await;
         assert_eq!(
             (&*found.key, &found.kind, found.count),
@@ -69,31 +65,14 @@ async fn inspect_distinguishes_every_kind_of_lock() {
 
         let mut readers = Vec::new();
         for _ in 0..2 {
-            readers.push(
-                locks
-                    .lock("catalog", TTL)
-                    .shared()
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap(),
-            );
+            readers.push(hold(locks.lock("catalog", TTL).shared()).await);
         }
-        let slot = locks
-            .lock("gateway", TTL)
-            .permits(3)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let slot = hold(locks.lock("gateway", TTL).permits(3)).await;
         assert_eq!(
             inspect_held(locks, "gateway").await.holders[0].token(),
             slot.token().split(' ').next().unwrap()
         );
-        let job = locks
-            .lock("job", TTL)
-            .hold_at_least(TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let job = hold(locks.lock("job", TTL).hold_at_least(TTL)).await;
         assert_eq!(inspect_held(locks, "job").await.to_string(), "exclusive");
         let token = job.token().to_owned();
         assert_eq!(job.release().await, ReleaseOutcome::Released);
@@ -154,11 +133,7 @@ async fn listing_distinguishes_keys_written_by_other_clients_from_locks() {
         .connect(&server.url())
         .await
         .unwrap();
-    let guard = glob_prefixed
-        .lock("a", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(glob_prefixed.lock("a", TTL)).await;
     assert_eq!(
         list_lines(&glob_prefixed, "*").await,
         ["l[o]ck*:a exclusive"]
@@ -228,11 +203,7 @@ async fn listing_is_marked_complete_if_the_lock_count_equals_the_limit() {
     let (_server, managers) = both().await;
     for locks in &managers {
         let keys = ["a", "b", "c"];
-        let _all = locks
-            .lock_all(keys, TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let _all = hold(locks.lock_all(keys, TTL)).await;
         let found = locks.list("*").most(3).await.unwrap();
         assert_eq!((found.locks.len(), found.are_all), (3, true));
         let found = locks.list("*").most(2).await.unwrap();
@@ -263,24 +234,10 @@ async fn removing_a_lock_requires_its_token() {
     let (server, managers) = both().await;
     for locks in &managers {
         let ttl = Duration::from_secs(30);
-        let order = locks
-            .lock("order:1", ttl)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let order = hold(locks.lock("order:1", ttl)).await;
         let readers = [
-            locks
-                .lock("catalog", ttl)
-                .shared()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
-            locks
-                .lock("catalog", ttl)
-                .shared()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
+            hold(locks.lock("catalog", ttl).shared()).await,
+            hold(locks.lock("catalog", ttl).shared()).await,
         ];
         assert!(!locks.remove("order:1", readers[0].token()).await.unwrap());
         assert!(!locks.remove("order:2", order.token()).await.unwrap());
@@ -289,12 +246,7 @@ async fn removing_a_lock_requires_its_token() {
         assert_eq!(list_lines(locks, "*").await, ["lock:catalog 1 reader"]);
         assert_eq!(order.release().await, ReleaseOutcome::NotHeld);
         // `remove` also deletes a key that `hold_at_least` retained after its release.
-        let kept = locks
-            .lock("job", ttl)
-            .hold_at_least(ttl)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let kept = hold(locks.lock("job", ttl).hold_at_least(ttl)).await;
         let token = kept.token().to_owned();
         kept.release().await;
         assert!(locks.remove("job", &token).await.unwrap());
@@ -309,11 +261,7 @@ async fn removing_a_lock_requires_its_token() {
 #[tokio::test]
 async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
     for tests::locks::Backend { locks, server, .. } in tests::locks::backends().await {
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         let error = locks
             .lock("order:1", TTL)
             .acquire(OnDrop::Release)
@@ -326,11 +274,7 @@ async fn inspect_and_remove_accept_the_keys_that_the_library_returns() {
         assert!(locks.remove(guard.key(), guard.token()).await.unwrap());
         assert_eq!(locks.inspect("order:1").await.unwrap(), None);
         if server.is_none() {
-            let guard = locks
-                .lock("order:2", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:2", TTL)).await;
             assert!(locks.faults().unwrap().take_away(guard.key()));
         }
     }
@@ -360,11 +304,7 @@ async fn removed_lock_passes_to_a_local_waiter() {
     let (server, managers) = both().await;
     for locks in &managers {
         for use_del in [false, true] {
-            let holder = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let holder = hold(locks.lock("order:1", TTL)).await;
             let next = tokio::spawn(
                 locks
                     .lock("order:1", TTL)
@@ -399,11 +339,7 @@ async fn local_waiters_send_one_command_to_check_a_long_held_key() {
     server.load_scripts().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     let monitor = Monitor::attach(&server);
-    let holder = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let holder = hold(locks.lock("order:1", TTL)).await;
     let waiters: Vec<_> = (0..3)
         .map(|_| {
             tokio::spawn(
@@ -443,13 +379,7 @@ async fn longest_owner_and_tag_are_not_truncated() {
         .connect(&server.url())
         .await
         .unwrap();
-    let job = locks
-        .lock("job", TTL)
-        .tag(&owner)
-        .hold_at_least(TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let job = hold(locks.lock("job", TTL).tag(&owner).hold_at_least(TTL)).await;
     let token = job.token().to_owned();
     job.release().await;
     let kept = inspect_held(&locks, "job").await;
@@ -474,13 +404,7 @@ async fn listing_includes_locks_from_all_cluster_nodes() {
     let locks = patient().connect(&cluster.url()).await.unwrap();
     let mut guards = Vec::new();
     for n in 0..20 {
-        guards.push(
-            locks
-                .lock(Key::verbatim(format!("n:{n}")), TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
-        );
+        guards.push(hold(locks.lock(Key::verbatim(format!("n:{n}")), TTL)).await);
     }
     assert_eq!(list_lines(&locks, "n:*").await.len(), 20);
     assert!(locks.remove("n:7", guards[7].token()).await.unwrap());
@@ -491,11 +415,7 @@ async fn listing_includes_locks_from_all_cluster_nodes() {
 async fn inspect_on_a_quorum_reports_the_state_that_most_servers_have() {
     let quorum = QuorumSet::start(3).await;
     let locks = patient().connect(&quorum.url()).await.unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     eventually("the key is on all servers", PATIENCE, async || {
         quorum.count(guard.key()).await == 3
     })
@@ -540,17 +460,8 @@ mod snapshot {
         let (_server, managers) = both().await;
         for locks in &managers {
             assert_eq!(locks.snapshot(), lock_runtime::Snapshot::default());
-            let held = locks
-                .lock("order:1", TTL)
-                .renew()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
-            let other = locks
-                .lock_all(["b", "a"], TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let held = hold(locks.lock("order:1", TTL).renew()).await;
+            let other = hold(locks.lock_all(["b", "a"], TTL)).await;
             let mut waiters = Vec::new();
             for position in 0..3 {
                 waiters.push(tokio::spawn(
@@ -595,12 +506,7 @@ mod snapshot {
     async fn lost_lease_is_not_shown_as_renewed() {
         let (_server, managers) = both().await;
         for locks in &managers {
-            let guard = locks
-                .lock("order:1", TTL)
-                .renew()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL).renew()).await;
             assert!(locks.snapshot().held[0].is_renewed);
             assert!(locks.remove("order:1", guard.token()).await.unwrap());
             let held = &locks.snapshot().held[0];
@@ -614,12 +520,7 @@ mod snapshot {
             let server = RedisServer::start().await;
             let locks = patient().connect(&server.url()).await.unwrap();
             let ttl = Duration::from_secs(3);
-            let guard = locks
-                .lock("order:1", ttl)
-                .renew()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", ttl).renew()).await;
             if is_down {
                 server.kill().await;
             } else {
@@ -634,11 +535,7 @@ mod snapshot {
     async fn snapshot_shows_pending_releases() {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         server.pause();
         drop(guard);
         let now = locks.snapshot();
@@ -663,14 +560,7 @@ async fn remove_method_finds_holders_beyond_the_100_that_inspect_lists() {
     for locks in &managers {
         let mut guards = Vec::new();
         for _ in 0..102 {
-            guards.push(
-                locks
-                    .lock("gateway", TTL)
-                    .permits(200)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap(),
-            );
+            guards.push(hold(locks.lock("gateway", TTL).permits(200)).await);
         }
         // Remove one holder by its bare token, and one by the value that Redis stores.
         for (suffix, left) in [("", 101), (" of 200", 100)] {
@@ -711,11 +601,7 @@ async fn removing_with_an_unknown_token_sends_no_release() {
 #[tokio::test]
 async fn in_memory_listing_does_not_hang_on_patterns_with_many_wildcards() {
     let locks = LockManager::in_memory();
-    let _guard = locks
-        .lock(Key::verbatim("a".repeat(200)), TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _guard = hold(locks.lock(Key::verbatim("a".repeat(200)), TTL)).await;
     for (pattern, count) in [
         ("*a".repeat(40) + "b", 0),
         ("*a".repeat(40), 1),

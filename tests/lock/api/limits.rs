@@ -15,6 +15,7 @@ const TTL: Duration = Duration::from_mins(1);
 /// (guarantee 5).
 mod huge_durations {
     use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -30,12 +31,7 @@ mod huge_durations {
         let (_server, managers) = both().await;
         for locks in &managers {
             for wait in HUGE {
-                let guard = locks
-                    .lock("order:1", TTL)
-                    .wait(wait)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock("order:1", TTL).wait(wait)).await;
                 let mut waiter = pin!(
                     locks
                         .lock("order:1", TTL)
@@ -57,21 +53,16 @@ mod huge_durations {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
         let ttl = Duration::from_secs(3);
-        let plain = locks
-            .lock("order:1", ttl)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let plain = hold(locks.lock("order:1", ttl).renew()).await;
         let mut held = Vec::new();
         for (n, limit) in HUGE.into_iter().enumerate() {
             held.push(
-                locks
-                    .lock(Key::verbatim(format!("bounded:{n}")), ttl)
-                    .max_hold(limit)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap(),
+                hold(
+                    locks
+                        .lock(Key::verbatim(format!("bounded:{n}")), ttl)
+                        .max_hold(limit),
+                )
+                .await,
             );
         }
         let monitor = Monitor::attach(&server);
@@ -94,12 +85,7 @@ mod huge_durations {
     async fn huge_max_hold_is_accepted_in_memory() {
         let locks = LockManager::in_memory();
         for limit in HUGE {
-            let guard = locks
-                .lock("order:1", TTL)
-                .max_hold(limit)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL).max_hold(limit)).await;
             tokio::time::sleep(TTL * 100).await;
             assert!(!guard.is_lost());
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -120,12 +106,7 @@ mod huge_durations {
                 builder().connect(&server.url()).await.unwrap(),
                 builder().build_in_memory(),
             ] {
-                let guard = locks
-                    .lock("order:1", TTL)
-                    .fenced()
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock("order:1", TTL).fenced()).await;
                 let mut waiter = pin!(
                     locks
                         .lock("order:1", TTL)
@@ -155,11 +136,7 @@ mod huge_durations {
                 error.option_fault() == Some(OptionFault::TtlTooLong),
                 "{error}"
             );
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             assert!(
                 guard
                     .extend(ttl)
@@ -178,6 +155,7 @@ mod endless_input {
     use std::fmt;
 
     use lock_runtime::{KeyFault, LockError, MAX_KEYS, OnDrop, redis_lock};
+    use tests::locks::hold;
 
     use super::*;
 
@@ -267,12 +245,8 @@ mod endless_input {
         let suffix = format!(":{}", "🔒".repeat(128));
         assert!(token(&locks).await.unwrap().ends_with(&suffix));
         assert!(
-            locks
-                .lock("order:1", TTL)
-                .tag(Endless)
-                .acquire(OnDrop::Release)
+            hold(locks.lock("order:1", TTL).tag(Endless))
                 .await
-                .unwrap()
                 .token()
                 .ends_with(&suffix)
         );

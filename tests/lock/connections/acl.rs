@@ -1,11 +1,12 @@
 //! The ACL users in `lock-runtime/docs/redis-acl.md` are sufficient on every topology: everything
 //! works and nothing is denied.
 
-use lock_runtime::{LockManagerBuilder, OnDrop, ReleaseOutcome};
+use lock_runtime::{LockManagerBuilder, ReleaseOutcome};
 use tests::acl::{acl_under, as_user, assert_nothing_denied, create_user};
 use tests::cluster::{ClusterSet, slot_of};
 use tests::conformance::{Managers, assert_conformance};
 use tests::known_proxies::Double;
+use tests::locks::hold;
 use tests::managers::{patient, patient_connection};
 use tests::quorum::QuorumSet;
 use tests::sentinels::SentinelSet;
@@ -38,23 +39,13 @@ async fn documented_acl_suffices_behind_a_proxy() {
     let envoy = Double::Envoy.start(&server[0]);
     let locks = patient().connect(&as_user(&envoy.url())).await.unwrap();
     let both = || locks.lock_all(["a", "b"], PATIENCE);
-    let released = both()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    let released = hold(both()).await.release().await;
     assert_eq!(released, ReleaseOutcome::Released);
 
     let more = acl_under("Read locks, semaphores and fencing");
     server[0].call::<()>(&more).await;
     for request in [both().shared(), both().permits(2)] {
-        let released = request
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await;
+        let released = hold(request).await.release().await;
         assert_eq!(released, ReleaseOutcome::Released);
     }
     assert_nothing_denied(&server).await;
@@ -96,12 +87,7 @@ async fn documented_acl_suffices_during_slot_migration() {
         .find(|node| node.port() != from.port())
         .unwrap();
     cluster.begin_move(slot, from, to).await;
-    let guard = managers
-        .one
-        .lock("moving", PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("moving", PATIENCE)).await;
     assert_eq!(to.keys("*").await, [guard.key()]);
     cluster.end_move(slot, from, to).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -126,12 +112,7 @@ async fn assert_acl_suffices_with_sentinel(
     );
     let managers = managers(builder, &url).await;
     // The manager subscribes to the Sentinels at its first acquisition.
-    let guard = managers
-        .one
-        .lock("first", PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(managers.one.lock("first", PATIENCE)).await;
     eventually(
         "the manager has subscribed to the Sentinels",
         PATIENCE,

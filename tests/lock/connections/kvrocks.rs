@@ -4,7 +4,7 @@
 use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::conformance::{Managers, assert_exclusive_conformance};
 use tests::events::Recorder;
-use tests::locks::{TTL, TWO_LINES, expect_busy, lock_exclusive, two_processes};
+use tests::locks::{TTL, TWO_LINES, expect_busy, hold, lock_exclusive, two_processes};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::{RedisServer, version};
@@ -84,7 +84,7 @@ async fn release_of_a_removed_read_lock_is_not_an_error() {
     proxy.every("EVAL", Fault::PrependToScript(EMPTIED_SET));
     proxy.every("EVALSHA", Fault::error("NOSCRIPT No matching script"));
     for lock in [locks.lock("a", TTL), locks.lock_all(["a", "b"], TTL)] {
-        let guard = lock.shared().acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(lock.shared()).await;
         assert!(locks.remove("a", guard.token()).await.unwrap());
         assert!(locks.inspect("a").await.unwrap().is_none());
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);

@@ -3,7 +3,8 @@
 //! Kvrocks and Envoy quote the arguments of an unknown command unchanged, so the text after a line
 //! break arrives as a second reply.
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{LockManager, ReleaseOutcome};
+use tests::locks::hold;
 use tests::locks::{TTL, TWO_LINES, expect_busy, has_line_break, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -85,7 +86,7 @@ async fn pattern_with_a_line_break_never_grants_a_held_lock() {
 async fn pattern_with_a_line_break_lists_the_keys_that_match() {
     let (_server, _proxy, locks) = start(&[]).await;
     let lock = locks.lock_all([TWO_LINES, "name  +49 30 1234", "name\n+1"], TTL);
-    let _guard = lock.acquire(OnDrop::Release).await.unwrap();
+    let _guard = hold(lock).await;
     for pattern in [TWO_LINES, "*\r\n*", "n?me\\\r[\n]+4*"] {
         let found = locks.list(pattern).await.unwrap();
         let keys: Vec<_> = found.locks.iter().map(|lock| &*lock.key).collect();
@@ -122,7 +123,7 @@ async fn key_with_a_line_break_is_never_sent_with_a_renamed_script_command() {
         let proxy = Proxy::start(server.port());
         let locks = patient().connect(&proxy.url()).await.unwrap();
         let lock = locks.lock_all([TWO_LINES, "other"], TTL);
-        let guard = lock.acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(lock).await;
         assert!(locks.inspect(TWO_LINES).await.unwrap().is_some());
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
         let is_quoted = |sent: &Command| sent.is(renamed) && has_line_break(sent);

@@ -14,6 +14,7 @@ use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
 use tests::cluster::{ClusterSet, slot_of, start_behind_a_proxy};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::{patient_config, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
@@ -82,13 +83,7 @@ async fn pool_serves_more_callers_than_connections() {
             let locks = locks.clone();
             let holders = Arc::clone(&holders);
             tokio::spawn(async move {
-                let guard = locks
-                    .lock("order:1", TTL)
-                    .wait(PATIENCE * 3)
-                    .renew()
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock("order:1", TTL).wait(PATIENCE * 3).renew()).await;
                 assert_eq!(
                     holders.fetch_add(1, Ordering::SeqCst),
                     0,
@@ -104,12 +99,12 @@ async fn pool_serves_more_callers_than_connections() {
         }
         for n in 0..40 {
             guards.push(
-                locks
-                    .lock(Key::verbatim(format!("{kind}:{n}")), TTL)
-                    .renew()
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap(),
+                hold(
+                    locks
+                        .lock(Key::verbatim(format!("{kind}:{n}")), TTL)
+                        .renew(),
+                )
+                .await,
             );
         }
     }
@@ -273,14 +268,7 @@ async fn pool_connection_that_opens_after_a_timeout_is_used_by_the_next_call() {
     })
     .await;
     // Drop the guard without checking the release, which can exceed the 50 ms response timeout.
-    drop(
-        locks
-            .lock("order:1", TTL)
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    );
+    drop(hold(locks.lock("order:1", TTL).wait(PATIENCE)).await);
 }
 
 /// Connects to a single-node cluster through a proxy that the node announces as its address.
@@ -313,14 +301,7 @@ mod cluster_client {
             let slot = slot_of(&format!("lock:{key}"));
             if !slots.contains(&slot) {
                 slots.push(slot);
-                guards.push(
-                    locks
-                        .lock(Key::verbatim(key), ttl)
-                        .renew()
-                        .acquire(OnDrop::Release)
-                        .await
-                        .unwrap(),
-                );
+                guards.push(hold(locks.lock(Key::verbatim(key), ttl).renew()).await);
             }
             if slots.len() == 50 {
                 break;
@@ -348,11 +329,7 @@ mod cluster_client {
         let locks = LockManager::builder()
             .response_timeout(PATIENCE)
             .build_on(connection);
-        let first = locks
-            .lock("order:2", PATIENCE * 6)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let first = hold(locks.lock("order:2", PATIENCE * 6)).await;
         assert_eq!(first.release().await, ReleaseOutcome::Released);
         for _ in 0..5 {
             proxy.next_where(
@@ -385,17 +362,9 @@ mod cluster_client {
             .response_timeout(PATIENCE)
             .build_on(connection);
         // Acquire and release another lock first, so that the server has cached the scripts.
-        let first = locks
-            .lock("order:2", PATIENCE * 6)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let first = hold(locks.lock("order:2", PATIENCE * 6)).await;
         assert_eq!(first.release().await, ReleaseOutcome::Released);
-        let guard = locks
-            .lock("order:1", PATIENCE * 6)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", PATIENCE * 6)).await;
         proxy.next_where(|command| command.is_script_on(KEY), Fault::CutReply);
         assert_eq!(guard.release().await, ReleaseOutcome::Unknown);
         assert!(!server.exists(KEY).await);
@@ -406,11 +375,7 @@ mod cluster_client {
 
         // If the lease expired before the release, the outcome is `NotHeld`, whether or not the
         // connection resent the release.
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         eventually("the lease has expired", PATIENCE, async || {
             guard.is_lost() && !server.exists(KEY).await
         })
@@ -439,11 +404,7 @@ async fn release_reports_a_deleted_key_on_connections_that_never_resend() {
         deadpool,
         bb8,
     ] {
-        let guard = locks
-            .lock("order:1", PATIENCE * 6)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", PATIENCE * 6)).await;
         assert!(server.del(KEY).await);
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
     }
@@ -459,11 +420,7 @@ async fn acquisition_rejected_with_oom_sends_only_one_cleanup() {
         .response_timeout(PATIENCE)
         .build_on(server.connection().await);
     // Acquire and release another lock first, so that the server has cached the scripts.
-    let first = locks
-        .lock("order:2", PATIENCE * 6)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let first = hold(locks.lock("order:2", PATIENCE * 6)).await;
     assert_eq!(first.release().await, ReleaseOutcome::Released);
     server.config_set("maxmemory", "1").await;
     let monitor = Monitor::attach(&server);
@@ -501,11 +458,7 @@ async fn release_succeeds_if_handoff_hits_oom() {
     let locks = LockManager::builder()
         .response_timeout(PATIENCE)
         .build_on(server.connection().await);
-    let guard = locks
-        .lock("order:1", PATIENCE * 6)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", PATIENCE * 6)).await;
     let next = tokio::spawn(
         locks
             .lock("order:1", PATIENCE * 6)

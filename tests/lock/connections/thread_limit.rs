@@ -3,7 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{LockManager, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -13,11 +14,7 @@ use tests::{PATIENCE, eventually};
 const TTL: Duration = Duration::from_mins(10);
 
 async fn lock_and_release(locks: &LockManager) {
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -31,11 +28,7 @@ async fn manager_reconnects_to_a_host_name_without_a_new_thread() {
     let proxy = Proxy::start(server.port());
     let url = format!("redis://localhost:{}", proxy.port());
     let locks = patient().connect(&url).await.unwrap();
-    let held = locks
-        .lock("order:2", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("order:2", TTL)).await;
     // The stack of a lookup that is still ending would become free later.
     eventually("the lookup's thread ends", PATIENCE, async || {
         let threads = fs::read_dir("/proc/self/task").unwrap().flatten();

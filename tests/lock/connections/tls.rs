@@ -13,6 +13,7 @@ use lock_runtime::{
     Credentials, Key, LockError, LockErrorKind, OnDrop, ReleaseOutcome, StoreErrorKind, Tls,
 };
 use tests::cluster::ClusterSet;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::process::ran_in_separate_process;
@@ -88,12 +89,7 @@ async fn private_ca_and_client_certificate_work() {
         .connect(&secure.url())
         .await
         .unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL).renew()).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -105,11 +101,7 @@ async fn server_may_offer_only_one_tls_version() {
         secure.server.config_set("tls-protocols", version).await;
         let builder = patient().tls(certificates(&authority));
         let locks = builder.connect(&secure.url()).await.expect(version);
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
 }
@@ -198,11 +190,7 @@ async fn disabling_certificate_verification_must_be_explicit_and_logs_a_warning(
         .await
         .unwrap();
     assert_eq!(warnings(), 1);
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -362,11 +350,7 @@ async fn clusters_and_quorums_are_reached_over_tls() {
     let with = || patient().tls(certificates(&authority));
     let locks = with().address_map(map).connect(&url).await.unwrap();
     for n in 0..20 {
-        let guard = locks
-            .lock(Key::verbatim(format!("n:{n}")), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(Key::verbatim(format!("n:{n}")), TTL)).await;
         assert_eq!(
             cluster.get(guard.key()).await.as_deref(),
             Some(guard.token())
@@ -382,13 +366,7 @@ async fn clusters_and_quorums_are_reached_over_tls() {
         .await
         .unwrap();
     assert_eq!(
-        locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await,
+        hold(locks.lock("order:1", TTL)).await.release().await,
         ReleaseOutcome::Released
     );
 }
@@ -419,11 +397,7 @@ async fn sentinels_and_their_primary_are_reached_over_tls() {
             .connect(&url)
             .await
             .unwrap();
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(
             set.servers()[0].get(guard.key()).await.as_deref(),
             Some(guard.token())
@@ -452,11 +426,7 @@ async fn sentinels_and_their_primary_are_reached_over_tls() {
     let (new, _) = set.promoted(&set.servers()[0]).await;
     for locks in managers {
         eventually("the new primary grants the lock", PATIENCE, async || {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             let is_on_new = new.get(guard.key()).await.as_deref() == Some(guard.token());
             guard.release().await;
             is_on_new
@@ -504,11 +474,7 @@ mod credentials {
             let connected = provider_calls.load(Ordering::SeqCst);
             set_user_password(&server, &format!("secret-{connected}")).await;
             for _ in 0..20 {
-                let guard = locks
-                    .lock("order:1", TTL)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock("order:1", TTL)).await;
                 assert_eq!(guard.release().await, ReleaseOutcome::Released, "{n}");
             }
             eventually("the provider is called again", PATIENCE, async || {
@@ -549,11 +515,7 @@ mod credentials {
         );
         let url = format!("redis://app:secret@127.0.0.1:{}", proxy.port());
         let locks = patient().connect(&url).await.unwrap();
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
         assert_eq!(
             proxy.wait_for("CLIENT").await.words(),
@@ -587,11 +549,7 @@ mod credentials {
                 .count()
         };
         eventually("AUTH is retried", PATIENCE, async || tries() >= 3).await;
-        let _guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let _guard = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(
             proxy.wait_for("SET").await.connection,
             proxy.wait_for("AUTH").await.connection

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{
-    Credentials, Key, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome,
-    StoreErrorKind, Tls,
+    Credentials, Key, LockError, LockErrorKind, LockManager, ReleaseOutcome, StoreErrorKind, Tls,
 };
 use tests::cluster::start_single;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -32,22 +32,13 @@ async fn connect(url: &str) -> LockManager {
 }
 
 async fn lock_and_release(locks: &LockManager) {
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
 /// Asserts that a lock acquired through `url` is stored in this database of `server`.
 async fn assert_locks_in(url: &str, server: &RedisServer, database: u8) {
-    let guard = connect(url)
-        .await
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(connect(url).await.lock("order:1", TTL)).await;
     eventually(
         format!("{url} locks in database {database}"),
         PATIENCE,
@@ -143,11 +134,7 @@ async fn assert_accepted_everywhere(queries: &[&str]) {
     ] {
         for (index, query) in queries.iter().enumerate() {
             let locks = connect(&format!("{url}?{query}")).await;
-            let guard = locks
-                .lock(Key::verbatim(format!("order:{index}")), TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock(Key::verbatim(format!("order:{index}")), TTL)).await;
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         }
     }

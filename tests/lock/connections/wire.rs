@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::PATIENCE;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::monitor::{Executed, Monitor};
 use tests::server::RedisServer;
@@ -128,19 +129,11 @@ async fn scripts_are_reloaded_after_script_flush() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
     server.script_flush().await;
-    let guard = locks
-        .lock("order:1", Duration::from_secs(30))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_secs(30))).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     assert!(!server.exists("lock:order:1").await);
 
-    let guard = locks
-        .lock("order:1", Duration::from_secs(30))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_secs(30))).await;
     server.script_flush().await;
     guard.extend(Duration::from_secs(90)).await.unwrap();
     assert!(server.pttl("lock:order:1").await > 80_000);
@@ -184,11 +177,7 @@ async fn lock_value_consists_of_the_owner_a_uuid_and_the_tag() {
 async fn extend_never_shortens_the_lease_or_recreates_a_deleted_key() {
     let server = RedisServer::start().await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks
-        .lock("order:1", Duration::from_secs(30))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_secs(30))).await;
 
     guard.extend(Duration::from_secs(10)).await.unwrap();
     assert!(server.pttl("lock:order:1").await > 25_000, "not shortened");
@@ -229,11 +218,7 @@ async fn non_string_key_is_busy_and_left_unchanged() {
     );
 
     server.del("lock:order:1").await;
-    let guard = locks
-        .lock("order:1", Duration::from_secs(30))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_secs(30))).await;
     server.del("lock:order:1").await;
     let _: i64 = server.call(&["RPUSH", "lock:order:1", "a list"]).await;
     assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);

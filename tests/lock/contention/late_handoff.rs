@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, OnDrop, ReleaseOutcome};
 use tests::locks::freeze_clock;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -52,7 +53,7 @@ impl Scene {
 
     /// Returns a holder, and a caller that waits behind it.
     async fn holder_and_waiter(&self) -> (LockGuard, Waiter) {
-        let holder = self.lock(4 * TTL).acquire(OnDrop::Release).await.unwrap();
+        let holder = hold(self.lock(4 * TTL)).await;
         let mut waiter = self.lock(TTL).acquire(OnDrop::Release).boxed();
         assert!(poll_once(waiter.as_mut()).is_pending());
         (holder, waiter)
@@ -82,7 +83,7 @@ impl Scene {
     /// Returns a cart that was granted its keys [`LATE`] ago. A multi-key release carries no request,
     /// so the cart has sent its own before the release had its reply.
     async fn late_cart(&self) -> Waiter {
-        let holder = self.cart().acquire(OnDrop::Release).await.unwrap();
+        let holder = hold(self.cart()).await;
         let mut waiter = self.cart().acquire(OnDrop::Release).boxed();
         assert!(poll_once(waiter.as_mut()).is_pending());
         let mut release = pin!(holder.release());
@@ -221,7 +222,7 @@ async fn prompt_handoff_from_a_distant_server_is_not_extended() {
         locks,
         is_fenced: false,
     };
-    let holder = scene.lock(TTL).acquire(OnDrop::Release).await.unwrap();
+    let holder = hold(scene.lock(TTL)).await;
     let mut waiter = pin!(scene.lock(9 * ROUND_TRIP).acquire(OnDrop::Release));
     assert!(poll_once(waiter.as_mut()).is_pending());
     scene.proxy.take_commands();

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use lock_runtime::{LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
 use tests::events;
 use tests::history::History;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::monitor::{Executed, Monitor};
 use tests::proxy::{Fault, Flow, Proxy};
@@ -85,11 +86,7 @@ impl<const N: usize> Processes<N> {
 
     /// Acquires the lock in the first process.
     async fn held(&self) -> LockGuard {
-        self.locks[0]
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
+        hold(self.locks[0].lock("order:1", TTL)).await
     }
 
     /// Spawns a waiter on the manager with index `process`, and waits until it has joined the
@@ -112,11 +109,7 @@ impl<const N: usize> Processes<N> {
     /// Waits until `process` has received every notification that Redis has sent to it so far. It
     /// makes a round trip on an unrelated key, whose reply arrives after those notifications.
     async fn receive_notifications(&self, process: usize) {
-        let other = self.locks[process]
-            .lock("another", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let other = hold(self.locks[process].lock("another", TTL)).await;
         release(other).await;
     }
 
@@ -350,12 +343,7 @@ async fn client_that_does_not_queue_is_not_starved() {
             let mut started = Some(started.clone());
             tokio::spawn(async move {
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                    let guard = locks
-                        .lock("order:1", TTL)
-                        .wait(PATIENCE)
-                        .acquire(OnDrop::Release)
-                        .await
-                        .unwrap();
+                    let guard = hold(locks.lock("order:1", TTL).wait(PATIENCE)).await;
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     guard.release().await;
                     if let Some(started) = started.take() {
@@ -497,11 +485,7 @@ async fn waiter_waits_without_the_queue_if_acl_denies_it() {
         let url = server.url_with("svc", "pw");
         let one = patient().connect(&url).await.unwrap();
         let other = patient().connect(&url).await.unwrap();
-        let held = one
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held = hold(one.lock("order:1", TTL)).await;
         let waiters = [spawn_waiter(&other), spawn_waiter(&other)];
         let is_warning = |event: &&events::Event| event.field("outcome") == "no_turns";
         eventually("the warning is logged", PATIENCE, async || {
@@ -549,15 +533,7 @@ async fn every_key_always_has_an_expiry() {
         let locks = two.locks[n % 2].clone();
         tasks.spawn(async move {
             for _ in 0..50 {
-                release(
-                    locks
-                        .lock("order:1", TTL)
-                        .wait(PATIENCE)
-                        .acquire(OnDrop::Release)
-                        .await
-                        .unwrap(),
-                )
-                .await;
+                release(hold(locks.lock("order:1", TTL).wait(PATIENCE)).await).await;
             }
         });
     }
@@ -580,12 +556,7 @@ async fn multi_key_caller_acquires_busy_keys_when_they_are_left_free() {
         let locks = three.locks[n / 2].clone();
         loops.spawn(async move {
             loop {
-                let guard = locks
-                    .lock(key, TTL)
-                    .wait(TTL)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock(key, TTL).wait(TTL)).await;
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 guard.release().await;
             }
@@ -595,7 +566,7 @@ async fn multi_key_caller_acquires_busy_keys_when_they_are_left_free() {
         let is_contended = async || three.server.keys("queue:*").await.len() == 2;
         eventually("both keys have waiters", PATIENCE, is_contended).await;
         let both = three.locks[2].lock_all(["a", "b"], TTL).wait(TTL);
-        release(both.acquire(OnDrop::Release).await.unwrap()).await;
+        release(hold(both).await).await;
     }
 }
 
@@ -663,12 +634,7 @@ async fn waiting_for_an_outside_clients_lock_does_not_slow_handoffs_of_another_l
 #[tokio::test]
 async fn retained_key_is_not_handed_off() {
     let two = Processes::<2>::patient().await;
-    let held = two.locks[0]
-        .lock("order:1", TTL * 2)
-        .hold_at_least(TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(two.locks[0].lock("order:1", TTL * 2).hold_at_least(TTL)).await;
     let token = held.token().to_owned();
     let waiter = two.waiter(1).await;
     two.receive_notifications(0).await;
@@ -712,12 +678,7 @@ async fn processes_with_and_without_queue_permissions_exclude_each_other() {
     let holds = [const { Cell::new(0) }; 3];
     let work = async |process: usize| {
         while holds.iter().any(|holds| holds.get() < 20) {
-            let guard = locks[process]
-                .lock("order:1", TTL)
-                .wait(TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks[process].lock("order:1", TTL).wait(TTL)).await;
             let section =
                 history.enter(KEY, Instant::now() + guard.remaining(), guard.token(), None);
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -34,6 +34,7 @@ async fn connect(url: &str) -> LockManager {
 /// (guarantee 3).
 mod release_delivery {
     use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -123,13 +124,9 @@ mod release_delivery {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = connect(&proxy.url()).await;
-        let several = locks
-            .lock_all(["a", "b"], TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let several = hold(locks.lock_all(["a", "b"], TTL)).await;
         let retained = locks.lock("c", TTL).hold_at_least(TTL / 2);
-        let retained = retained.acquire(OnDrop::Release).await.unwrap();
+        let retained = hold(retained).await;
         proxy.replies(Flow::Swallow);
         drop((several, retained));
         eventually("both locks are released", PATIENCE, async || {
@@ -234,9 +231,9 @@ mod panicking_connection {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use lock_runtime::OnDrop;
     use lock_runtime::redis::aio::{ConnectionLike, MultiplexedConnection};
     use lock_runtime::redis::{Cmd, Pipeline, RedisFuture, Value};
+    use tests::locks::hold;
 
     use super::*;
 
@@ -323,19 +320,15 @@ mod panicking_connection {
         let mut renewed = Vec::new();
         for n in 0..20 {
             renewed.push(
-                locks
-                    .lock(Key::verbatim(format!("renewed:{n}")), ttl)
-                    .renew()
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap(),
+                hold(
+                    locks
+                        .lock(Key::verbatim(format!("renewed:{n}")), ttl)
+                        .renew(),
+                )
+                .await,
             );
         }
-        let dropped = locks
-            .lock("dropped", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let dropped = hold(locks.lock("dropped", TTL)).await;
         panics_left.store(2, Ordering::SeqCst);
         drop(dropped);
         eventually("the key is deleted", PATIENCE, async || {
@@ -383,6 +376,7 @@ mod without_descriptors {
     use lock_runtime::OnDrop;
     use metrics_util::debugging::{DebugValue, DebuggingRecorder};
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    use tests::locks::hold;
 
     use super::*;
 
@@ -464,7 +458,7 @@ mod without_descriptors {
 
         // Once the background thread is running, releasing a dropped guard needs no new file
         // descriptor.
-        let guard = locks.lock("a", TTL).acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(locks.lock("a", TTL)).await;
         let exhausted = Exhausted::begin();
         drop(guard);
         locks.shutdown(PATIENCE).await.unwrap();
@@ -476,6 +470,7 @@ mod without_descriptors {
 /// Covers guarantee 3 (no orphaned locks).
 mod blocked_worker {
     use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -494,13 +489,7 @@ mod blocked_worker {
         let builder = patient().response_timeout(PATIENCE * 9);
         let locks = builder.connect(&server.url()).await.unwrap();
         // Open this runtime's connection, and leave it idle.
-        locks
-            .lock("warm", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await;
+        hold(locks.lock("warm", TTL)).await.release().await;
         let (free, blocked) = std::sync::mpsc::channel::<()>();
         let (returned, has_returned) = std::sync::mpsc::channel();
         let task = tokio::spawn({
@@ -529,6 +518,7 @@ mod blocked_worker {
 /// A process reacquires a lock immediately after starting its background release (guarantee 3).
 mod immediate_reacquisition {
     use lock_runtime::OnDrop;
+    use tests::locks::hold;
     use tests::managers::behind_a_proxy;
     use tests::proxy::Flow;
 
@@ -547,11 +537,7 @@ mod immediate_reacquisition {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = connect(&proxy.url()).await;
-        let guard = locks
-            .lock("job:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("job:1", TTL)).await;
         proxy.take_commands();
         proxy.replies(Flow::Hold);
         drop(guard);
@@ -576,11 +562,7 @@ mod immediate_reacquisition {
     #[tokio::test]
     async fn acquire_returns_busy_promptly_if_the_release_fails() {
         let (_server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks
-            .lock("job:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("job:1", TTL)).await;
         proxy.every_where(
             is_release,
             Fault::error("OOM command not allowed when used memory > 'maxmemory'."),
@@ -602,7 +584,7 @@ mod immediate_reacquisition {
             for is_dropped in [true, false] {
                 let taken = locks.lock("job:1", TTL);
                 let guard = if is_dropped {
-                    Some(taken.acquire(OnDrop::Release).await.unwrap())
+                    Some(hold(taken).await)
                 } else {
                     None
                 };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::redis::aio::{ConnectionLike, MultiplexedConnection};
 use lock_runtime::{Key, LockError, LockManager, OnDrop, ReleaseOutcome, redis, redis_lock};
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
@@ -165,11 +166,8 @@ async fn multi_key_request_lists_each_cancelled_calls_token_only_once() {
         );
     }
     drop(proxy.take_commands());
-    locks
-        .lock_all(all(keys).map(Key::verbatim), TTL)
-        .acquire(OnDrop::Release)
+    hold(locks.lock_all(all(keys).map(Key::verbatim), TTL))
         .await
-        .unwrap()
         .release()
         .await;
     // Ignore cleanup commands, which are longer because they also name the queue of each key.
@@ -320,7 +318,6 @@ async fn late_request_is_cleaned_up_after_retention_ends() {
 
 /// Covers guarantee 3 (no orphaned locks).
 mod release_in_background {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -333,13 +330,7 @@ mod release_in_background {
             drop(proxy.take_commands());
             in_background(&locks, 1).await.unwrap();
             in_background(&locks, 1).await.unwrap();
-            locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
-                .release()
-                .await;
+            hold(locks.lock("order:1", TTL)).await.release().await;
             // Ignore other connections: if the test's thread stalls briefly, the background thread
             // sends a second copy of the release on one of them.
             let own = proxy
@@ -387,7 +378,6 @@ mod release_in_background {
 
 /// A clean shutdown leaves no keys, and the keys of a killed process expire (guarantee 3).
 mod process_exit {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -404,11 +394,7 @@ mod process_exit {
         let mut guards = Vec::new();
         for n in 0..1_000 {
             guards.push(
-                locks
-                    .lock(Key::verbatim(format!("n:{n}")), Duration::from_secs(2))
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap(),
+                hold(locks.lock(Key::verbatim(format!("n:{n}")), Duration::from_secs(2))).await,
             );
         }
         if how == "shutdown" {
@@ -449,12 +435,7 @@ mod process_exit {
             "the key must expire within its ttl, but PTTL is {left}"
         );
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks
-            .lock("n:999", TTL)
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("n:999", TTL).wait(PATIENCE)).await;
         drop(guard);
         eventually("the other keys expire", PATIENCE, async || {
             server.keys("lock:n:*").await.is_empty()
@@ -564,11 +545,7 @@ mod reconnecting_user_connection {
             .response_timeout(Duration::from_secs(3))
             .build_on(connection.clone());
         // Make the server cache the scripts.
-        let first = locks
-            .lock("order:2", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let first = hold(locks.lock("order:2", TTL)).await;
         assert_eq!(first.release().await, ReleaseOutcome::Released);
         let monitor = Monitor::attach(&server);
         proxy.next_where(

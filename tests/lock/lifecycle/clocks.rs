@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::clock::timeout;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -18,12 +19,7 @@ async fn setting_the_server_clock_back_preserves_leases_and_hand_offs() {
     let server = RedisServer::start_aof_with_clock().await;
     let ours = patient().connect(&server.url()).await.unwrap();
     let theirs = patient().connect(&server.url()).await.unwrap();
-    let guard = ours
-        .lock("order:1", TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(ours.lock("order:1", TTL).renew()).await;
     let waiter = tokio::spawn(
         theirs
             .lock("order:1", TTL)
@@ -64,19 +60,9 @@ async fn setting_the_server_clock_forward_expires_leases_and_notifies_holders() 
     let server = RedisServer::start_aof_with_clock().await;
     server.set_clock(|_| HOUR);
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL).renew()).await;
     server.set_clock(|_| Duration::ZERO);
-    let next = locks
-        .lock("order:1", TTL)
-        .wait(PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let next = hold(locks.lock("order:1", TTL).wait(PATIENCE)).await;
     assert!(
         timeout(PATIENCE, guard.lost()).await.is_some(),
         "the holder was not notified of the loss"

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
@@ -15,12 +16,7 @@ const RENEWED_TTL: Duration = Duration::from_secs(6);
 /// Asserts that a lease is renewed on the manager's background thread, and that this thread can
 /// release locks.
 async fn assert_background_work_succeeds(locks: &LockManager) {
-    let guard = locks
-        .lock("renewed", RENEWED_TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("renewed", RENEWED_TTL).renew()).await;
     // Poll in a loop instead of with `eventually`, whose timer thread does not survive a fork.
     let mut remaining = guard.remaining();
     while guard.remaining() <= remaining {
@@ -28,12 +24,7 @@ async fn assert_background_work_succeeds(locks: &LockManager) {
         assert!(!remaining.is_zero(), "the lease was not renewed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let reader = locks
-        .lock("read", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let reader = hold(locks.lock("read", TTL).shared()).await;
     // Drop the guards on a thread without a tokio runtime, so that the manager's background thread
     // has to release them.
     std::thread::spawn(|| drop((guard, reader))).join().unwrap();
@@ -116,7 +107,7 @@ async fn failed_upload_is_repeated_on_a_server_without_eval() {
     let proxy = Proxy::start(server.port());
     let locks = patient().connect(&proxy.url()).await.unwrap();
     let request = locks.lock("order:1", TTL);
-    let guard = request.acquire(OnDrop::Release).await.unwrap();
+    let guard = hold(request).await;
 
     proxy.next("SCRIPT", Fault::error("BUSY Redis is busy"));
     guard.extend(TTL).await.unwrap();
@@ -161,13 +152,7 @@ async fn no_lock_is_granted_while_scripts_are_forbidden() {
             .call::<()>(&["ACL", "SETUSER", "default", "+@scripting"])
             .await;
         assert_eq!(
-            locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
-                .release()
-                .await,
+            hold(locks.lock("order:1", TTL)).await.release().await,
             ReleaseOutcome::Released
         );
     }
@@ -180,11 +165,7 @@ async fn release_denied_by_acl_is_logged_immediately_and_later_acquisitions_fail
     }
     let events = events::global();
     let (server, _proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     server
         .call::<()>(&["ACL", "SETUSER", "default", "-@scripting"])
         .await;
@@ -258,11 +239,7 @@ async fn lock_is_renewed_and_released_after_a_fork() {
             builder.enable_all().build().unwrap()
         };
         let plain_call = async || {
-            let guard = locks
-                .lock("plain", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("plain", TTL)).await;
             guard.release().await;
         };
         // The child inherits whatever this thread remembers of its process.

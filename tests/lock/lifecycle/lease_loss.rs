@@ -9,7 +9,7 @@ use lock_runtime::{
     LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis_lock,
 };
 use tests::events::{self, Event};
-use tests::locks::without_long_timers;
+use tests::locks::{hold, without_long_timers};
 use tests::managers::{behind_a_proxy, both, patient, patient_behind_a_proxy};
 use tests::monitor::Monitor;
 use tests::process::{Process, ran_in_separate_process};
@@ -103,12 +103,12 @@ async fn on_lost_cancel_stops_polling_the_body_at_the_local_deadline() {
             "polled {late_polls} times after its deadline"
         );
         // No key is left behind, so the next caller acquires the lock.
-        let next = locks
-            .lock("order:1", Duration::from_secs(30))
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(
+            locks
+                .lock("order:1", Duration::from_secs(30))
+                .wait(PATIENCE),
+        )
+        .await;
         assert_eq!(next.release().await, ReleaseOutcome::Released);
     };
     let (_server, [redis, memory]) = both().await;
@@ -220,11 +220,7 @@ mod detection {
     #[tokio::test]
     async fn awaiting_lease_loss_detects_a_deleted_key_without_polling() {
         let (server, proxy, locks) = patient_behind_a_proxy().await;
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         drop(proxy.take_commands());
         let mut lost = Box::pin(guard.lost());
         wait_for_key_check(&proxy, &mut lost).await;
@@ -258,11 +254,7 @@ mod detection {
     #[tokio::test]
     async fn deletion_is_detected_after_a_reconnect() {
         let (server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         let mut lost = Box::pin(guard.lost());
         wait_for_key_check(&proxy, &mut lost).await;
         assert!(
@@ -283,11 +275,7 @@ mod detection {
     async fn awaiting_lease_loss_returns_at_the_local_deadline_if_redis_is_down() {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks
-            .lock("order:1", Duration::from_secs(3))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", Duration::from_secs(3))).await;
         server.kill().await;
         let mut lost = Box::pin(guard.lost());
         if tokio::time::timeout(guard.remaining(), &mut lost)
@@ -310,11 +298,7 @@ mod detection {
             .connect(&server.url())
             .await
             .unwrap();
-        let guard = locks
-            .lock("order:1", Duration::from_secs(3))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", Duration::from_secs(3))).await;
         let deadline = std::time::Instant::now() + guard.remaining();
         server.pause();
         tokio::time::timeout(PATIENCE * 2, guard.lost())
@@ -430,24 +414,15 @@ async fn reader_awaiting_lease_loss_limits_how_often_it_checks_the_key() {
     let others = patient().connect(&server.url()).await.unwrap();
     let mut watchers = Vec::new();
     for _ in 0..WATCHERS {
-        let guard = watching
-            .lock("report", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(watching.lock("report", TTL).shared()).await;
         watchers.push(tokio::spawn(async move { guard.lost().await }));
     }
     proxy.take_commands();
     let began = Instant::now();
     let mut changes = 0;
     while changes < 200 || began.elapsed() < Duration::from_millis(500) {
-        others
-            .lock("report", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
+        hold(others.lock("report", TTL).shared())
             .await
-            .unwrap()
             .release()
             .await;
         changes += 2;
@@ -514,11 +489,7 @@ mod foreign_value {
             } else {
                 ("foreign:a", "foreign:a")
             };
-            let guard = locks
-                .lock_all([key, other], Duration::from_mins(1))
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock_all([key, other], Duration::from_mins(1))).await;
             overwrite(&server, &format!("lock:{key}"), &beginning).await;
             let before = proxy.bytes_from_server();
             assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
@@ -548,11 +519,7 @@ mod foreign_value {
         let server = RedisServer::start().await;
         let proxy = Proxy::start(server.port());
         let locks = connect_through(&proxy).await;
-        let guard = locks
-            .lock("order:1", Duration::from_mins(1))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", Duration::from_mins(1))).await;
         overwrite(&server, "lock:order:1", "é").await;
         let before = proxy.bytes_from_server();
         tokio::time::timeout(PATIENCE, guard.lost())
@@ -572,11 +539,7 @@ mod foreign_value {
         let proxy = Proxy::start(server.port());
         let builder = patient().owner("上".repeat(200));
         let locks = builder.connect(&proxy.url()).await.unwrap();
-        let guard = locks
-            .lock("order:1", Duration::from_mins(1))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", Duration::from_mins(1))).await;
         assert_eq!(
             guard.token().len(),
             128 * "上".len() + 37,
@@ -673,11 +636,7 @@ mod paused_process {
         })
         .await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let next = locks
-            .lock("order:1", Duration::from_mins(1))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(locks.lock("order:1", Duration::from_mins(1))).await;
         child.resume();
         child.wait_for_line("lost after").await;
         assert!(child.wait(PATIENCE).await.success());
@@ -738,11 +697,7 @@ mod local_waiters {
     ) {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         let waiter = tokio::spawn(
             locks
                 .lock("order:1", TTL)
@@ -811,24 +766,14 @@ mod logging {
         let server = RedisServer::start().await;
         let locks = patient().connect(&server.url()).await.unwrap();
         let ttl = Duration::from_secs(3);
-        let guard = locks
-            .lock("once:renewed", ttl)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("once:renewed", ttl).renew()).await;
         tokio::join!(guard.lost(), async {
             server.del("lock:once:renewed").await
         });
         // Wait for the renewal of a second lease. One task renews both leases, so by then it has
         // handled the lost lease, and would have logged any duplicate event.
         let monitor = Monitor::attach(&server);
-        let later = locks
-            .lock("once:later", ttl)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let later = hold(locks.lock("once:later", ttl).renew()).await;
         monitor
             .wait_for(|command| command.is_script_on("lock:once:later"))
             .await;

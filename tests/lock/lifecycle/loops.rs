@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 use lock_runtime::{Key, LockError, LockManager, OnDrop, redis_lock};
 use tests::locks::TTL;
+use tests::locks::hold;
 use tests::managers::{both, patient, patient_behind_a_proxy};
 use tests::poll::count_polls;
 use tests::quorum::QuorumSet;
@@ -120,16 +121,8 @@ async fn check(backend: &str, paths: Vec<Path<'_>>, starving: &mut Vec<String>) 
 /// Checks the paths that need no I/O in any backend, and shuts the manager down.
 async fn check_shortcuts(backend: &str, locks: &LockManager, starving: &mut Vec<String>) {
     let long = TTL * 20;
-    let held = locks
-        .lock("held", long)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let lost = locks
-        .lock("lost", long)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("held", long)).await;
+    let lost = hold(locks.lock("lost", long)).await;
     assert!(locks.remove("lost", lost.token()).await.unwrap());
     let busy = || locks.lock("held", TTL);
     let block = || async { Ok::<_, LockError>(()) };
@@ -187,11 +180,7 @@ async fn no_call_starves_other_work() {
     let mut starving = Vec::new();
 
     let memory = LockManager::in_memory();
-    let guard = memory
-        .lock("guard", TTL * 20)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(memory.lock("guard", TTL * 20)).await;
     let keys = AtomicUsize::new(0);
     let new_key = || keys.fetch_add(1, Ordering::Relaxed).to_string();
     let successes = paths! {
@@ -285,11 +274,7 @@ async fn success_without_io_takes_one_poll_and_a_failure_takes_two() {
 #[tokio::test]
 async fn loss_is_reported_before_other_work_can_proceed() {
     let locks = LockManager::in_memory();
-    let guard = locks
-        .lock("held", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("held", TTL)).await;
     assert!(locks.remove("held", guard.token()).await.unwrap());
     while coop::has_budget_remaining() {
         coop::consume_budget().await;
@@ -314,11 +299,7 @@ impl Wake for WakeFlag {
 #[tokio::test]
 async fn calls_finish_while_their_executor_blocks_the_runtime() {
     let locks = LockManager::in_memory();
-    let _held = locks
-        .lock("held", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(locks.lock("held", TTL)).await;
     let is_woken = Arc::new(WakeFlag::default());
     let waker = Waker::from(Arc::clone(&is_woken));
     for key in ["free", "held"].repeat(200) {

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{LockGuard, LockManager, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::server::RedisServer;
@@ -27,11 +28,7 @@ async fn start() -> (RedisServer, Proxy, LockManager) {
 }
 
 async fn acquire_order(locks: &LockManager) -> LockGuard {
-    locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
+    hold(locks.lock("order:1", TTL)).await
 }
 
 /// Returns the command that should release a lock on this server.
@@ -147,12 +144,7 @@ async fn resent_release_reports_no_loss_if_a_reader_has_acquired_the_key() {
             !server.exists(KEY).await
         })
         .await;
-        let reader = other_process
-            .lock("order:1", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let reader = hold(other_process.lock("order:1", TTL).shared()).await;
         proxy.cut();
         reader
     };

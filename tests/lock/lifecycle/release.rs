@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events;
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, both, patient};
 use tests::poll::{count_polls, drop_after};
 use tests::process::{one_at_a_time, ran_in_separate_process};
@@ -243,14 +244,7 @@ fn guard_dropped_after_its_runtime_shut_down_releases_its_lock() {
 #[tokio::test]
 async fn dropping_a_guard_does_not_block() {
     let (server, [locks, _]) = both().await;
-    let guards = [
-        take(&locks).await,
-        locks
-            .lock("order:2", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    ];
+    let guards = [take(&locks).await, hold(locks.lock("order:2", TTL)).await];
     server.pause();
     let dropped = Instant::now();
     drop(guards);
@@ -269,13 +263,7 @@ async fn ten_thousand_dropped_guards_are_all_released() {
     let locks = patient().connect(&server.url()).await.unwrap();
     let mut guards = Vec::new();
     for n in 0..10_000 {
-        guards.push(
-            locks
-                .lock(Key::verbatim(format!("order:{n}")), TTL * 10)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
-        );
+        guards.push(hold(locks.lock(Key::verbatim(format!("order:{n}")), TTL * 10)).await);
     }
     drop(guards);
     locks.shutdown(TTL * 2).await.unwrap();
@@ -322,12 +310,7 @@ async fn retried_release_that_finds_readers_reports_unknown() {
     })
     .await;
     let readers = patient().connect(&server.url()).await.unwrap();
-    let _reader = readers
-        .lock("order:1", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _reader = hold(readers.lock("order:1", TTL).shared()).await;
     assert_eq!(releasing.await.unwrap(), ReleaseOutcome::Unknown);
 }
 
@@ -357,11 +340,7 @@ async fn dropped_guard_logs_the_release_outcome() {
         ("expired", ["DEL", "lock:expired"]),
         ("released", ["SCRIPT", "FLUSH"]),
     ] {
-        let guard = locks
-            .lock(outcome, TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(outcome, TTL)).await;
         server.call::<()>(&command).await;
         drop(guard);
         let key_events = events.for_key(outcome);

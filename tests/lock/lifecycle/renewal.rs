@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events::{self, Recorder};
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, both, patient, patient_behind_a_proxy};
 use tests::process::{one_at_a_time, ran_in_separate_process};
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -360,7 +361,6 @@ async fn ten_thousand_live_leases_are_all_renewed() {
 
 /// Covers guarantee 5 (bounded time and memory).
 mod max_hold {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -387,7 +387,7 @@ mod max_hold {
             .lock("report:1", Duration::from_secs(30))
             .wait(Duration::from_secs(20));
         tokio::task::yield_now().await;
-        let guard = next.acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(next).await;
         // The lock expires at most one ttl after `max_hold`, plus a margin for a busy machine.
         assert!(
             (3_990..12_000).contains(&began.elapsed().as_millis()),
@@ -413,10 +413,7 @@ mod max_hold {
             let guard = locks
                 .lock("report:1", Duration::from_secs(30))
                 .wait(Duration::from_secs(10));
-            (
-                guard.acquire(OnDrop::Release).await.unwrap(),
-                began.elapsed(),
-            )
+            (hold(guard).await, began.elapsed())
         });
         hung.unwrap();
         assert!((3_990..7_200).contains(&next.1.as_millis()), "{:?}", next.1);
@@ -458,14 +455,14 @@ mod many_leases {
         let proxy = Proxy::start(server.port());
         let locks = patient().connect(&proxy.url()).await.unwrap();
         let ttl = Duration::from_secs(12);
-        let hold = Duration::from_secs(12);
+        let retention = Duration::from_secs(12);
         let mut retained = Vec::new();
         for n in 0..300 {
             let lock = locks
                 .lock(Key::verbatim(format!("held:{n}")), ttl)
                 .renew()
-                .hold_at_least(hold);
-            retained.push(lock.acquire(OnDrop::Release).await.unwrap());
+                .hold_at_least(retention);
+            retained.push(hold(lock).await);
         }
         let other = renewed(&locks, "other", 3_000).await;
         proxy.replies(Flow::Delay(Duration::from_millis(60)));
@@ -629,7 +626,6 @@ mod very_short_ttl {
 /// All renewals of a manager share one connection. If it dies while a long lease is being renewed,
 /// short leases must not wait for that renewal's timeout (guarantee 1).
 mod dead_connection {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -641,18 +637,8 @@ mod dead_connection {
             .connect_timeout(PATIENCE)
             .response_timeout(TTL);
         let locks = builder.connect(&proxy.url()).await.unwrap();
-        let long = locks
-            .lock("long", Duration::from_secs(9))
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
-        let short = locks
-            .lock("short", Duration::from_secs(3))
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let long = hold(locks.lock("long", Duration::from_secs(9)).renew()).await;
+        let short = hold(locks.lock("short", Duration::from_secs(3)).renew()).await;
         // Existing connections stop delivering replies when the long lease is first renewed.
         proxy.next_where(
             |command| command.is_script_on("lock:long"),
@@ -685,11 +671,7 @@ mod dead_connection {
 #[tokio::test(start_paused = true)]
 async fn extended_in_memory_lock_outlives_its_original_ttl() {
     let locks = LockManager::in_memory();
-    let guard = locks
-        .lock("order:1", Duration::from_secs(1))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_secs(1))).await;
     guard.extend(Duration::from_secs(10)).await.unwrap();
     tokio::time::advance(Duration::from_secs(5)).await;
     assert!(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use lock_runtime::{
     Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
 };
+use tests::locks::hold;
 use tests::locks::{Backend, TTL, backends, behind_a_proxy, expect_busy, lock_all, lock_exclusive};
 use tests::monitor::Monitor;
 use tests::proxy::{Fault, Proxy};
@@ -131,12 +132,7 @@ async fn opposite_key_orders_do_not_deadlock() {
                         } else {
                             ["y", "x"]
                         };
-                        let guard = locks
-                            .lock_all(keys, TTL)
-                            .wait(PATIENCE)
-                            .acquire(OnDrop::Release)
-                            .await
-                            .unwrap();
+                        let guard = hold(locks.lock_all(keys, TTL).wait(PATIENCE)).await;
                         assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0);
                         tokio::task::yield_now().await;
                         holders.fetch_sub(1, Ordering::SeqCst);
@@ -156,12 +152,12 @@ async fn opposite_key_orders_do_not_deadlock() {
 async fn call_is_limited_to_1000_distinct_keys() {
     for backend in backends().await {
         let keys: Vec<String> = (0..=1_000).map(|n| format!("n:{n}")).collect();
-        let guard = backend
-            .locks
-            .lock_all(keys[..1_000].iter().map(Key::verbatim), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(
+            backend
+                .locks
+                .lock_all(keys[..1_000].iter().map(Key::verbatim), TTL),
+        )
+        .await;
         assert_eq!(guard.keys().len(), 1_000);
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
         let error = backend
@@ -201,7 +197,7 @@ async fn all_keys_are_renewed_and_extended_together() {
             .locks
             .lock_all(["a", "b"], Duration::from_secs(3))
             .renew();
-        let guard = request.acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(request).await;
         tokio::time::sleep(Duration::from_millis(3_500)).await;
         assert!(!guard.is_lost());
         guard.extend(Duration::from_mins(1)).await.unwrap();

@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
 use tests::PATIENCE;
-use tests::locks::{TTL, lock_exclusive, two_processes};
+use tests::locks::{TTL, hold, lock_exclusive, two_processes};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep, timeout};
@@ -222,13 +222,7 @@ async fn renewal_of_a_dropped_middle_call_continues_on_redis() {
         .await;
     assert!(beside.unwrap_err().is_busy());
     finish.send(Ok(())).unwrap();
-    next()
-        .wait(PATIENCE)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(next().wait(PATIENCE)).await.release().await;
 }
 
 /// The waiting call must find the body that is still running, whichever one was polled last.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, OnDrop, OptionFault, ReleaseOutcome, redis_lock};
 use tests::events;
-use tests::locks::{Backend, TTL, backends, behind_a_proxy, expect_busy, lock_exclusive};
+use tests::locks::{Backend, TTL, backends, behind_a_proxy, expect_busy, hold, lock_exclusive};
 use tests::managers::patient;
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
@@ -54,13 +54,7 @@ async fn hold_at_least_retains_the_key_after_success_or_panic() {
                     }
                 }
             }
-            let next = backend
-                .other_process
-                .lock("job", TTL)
-                .wait(PATIENCE)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let next = hold(backend.other_process.lock("job", TTL).wait(PATIENCE)).await;
             let age = began.elapsed();
             // The key expires after the retention period, not after the whole ttl.
             assert!(age >= Duration::from_millis(1_495), "{age:?}");
@@ -114,13 +108,7 @@ async fn hold_after_ok_retains_the_key_only_if_the_body_returns_ok() {
             .await
             .unwrap_err();
         assert!(again.contains("already done"), "{again}");
-        let next = backend
-            .other_process
-            .lock("req:1", TTL)
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(backend.other_process.lock("req:1", TTL).wait(PATIENCE)).await;
         // The key expires after the retention period, not after the whole ttl.
         assert!(
             (2_950..8_000).contains(&began.elapsed().as_millis()),
@@ -206,13 +194,7 @@ async fn retaining_a_deleted_key_logs_the_loss() {
     }
     let [backend, _] = backends().await;
     let server = backend.server.as_ref().unwrap();
-    let guard = backend
-        .locks
-        .lock("held-lost", TTL)
-        .hold_at_least(TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(backend.locks.lock("held-lost", TTL).hold_at_least(TTL)).await;
     server.del("lock:held-lost").await;
     let recorder = events::global();
     assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
@@ -248,13 +230,13 @@ async fn hold_at_least_longer_than_the_ttl_is_rejected() {
 #[tokio::test]
 async fn retained_key_survives_shutdown() {
     let [backend, _] = backends().await;
-    let guard = backend
-        .locks
-        .lock("kept", TTL)
-        .hold_at_least(Duration::from_secs(20))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(
+        backend
+            .locks
+            .lock("kept", TTL)
+            .hold_at_least(Duration::from_secs(20)),
+    )
+    .await;
     drop(guard);
     backend.locks.shutdown(PATIENCE).await.unwrap();
     let left = backend.server.as_ref().unwrap().pttl("lock:kept").await;
@@ -266,12 +248,12 @@ async fn retained_key_survives_shutdown() {
 async fn retried_acquisition_still_retains_the_key() {
     let (server, proxy, locks, other_process) = behind_a_proxy().await;
     proxy.next("SET", Fault::CutReply);
-    let guard = locks
-        .lock("job", TTL)
-        .hold_at_least(Duration::from_secs(20))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(
+        locks
+            .lock("job", TTL)
+            .hold_at_least(Duration::from_secs(20)),
+    )
+    .await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -287,11 +269,7 @@ async fn retried_acquisition_still_retains_the_key() {
 async fn delayed_renewal_does_not_extend_the_retention() {
     let (server, proxy, locks, _) = behind_a_proxy().await;
     let request = locks.lock("job", Duration::from_secs(9)).renew();
-    let guard = request
-        .hold_at_least(Duration::from_secs(4))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(request.hold_at_least(Duration::from_secs(4))).await;
     let began = Instant::now();
     drop(proxy.take_commands());
     proxy.next("EVALSHA", Fault::DelayRequest(Duration::from_millis(150)));
@@ -465,12 +443,7 @@ mod late_requests {
     async fn duplicate_extension_does_not_extend_retention() {
         let (server, proxy, locks) = behind_a_proxy(Duration::from_secs(4)).await;
         let retention = Duration::from_secs(5);
-        let guard = locks
-            .lock("order:1", TTL)
-            .hold_at_least(retention)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL).hold_at_least(retention)).await;
         proxy.next_where(is_extension_to("60000"), Fault::HoldRequest);
         guard.extend(TTL * 2).await.unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use tests::locks::hold;
 use tests::locks::{
     TTL, backends, behind_a_proxy, expect_busy, lock_exclusive, lock_permit, lock_shared,
     without_long_timers,
@@ -101,7 +102,7 @@ async fn local_readers_do_not_starve_a_waiting_writer() {
                 } else {
                     request
                 };
-                let guard = request.acquire(OnDrop::Release).await.unwrap();
+                let guard = hold(request).await;
                 order.lock().unwrap().push(role);
                 guard.release().await;
             }));
@@ -124,16 +125,7 @@ async fn local_readers_do_not_starve_a_waiting_writer() {
 async fn read_lock_is_renewed_and_its_holder_detects_a_deleted_key() {
     let [backend, _] = backends().await;
     let server = backend.server.as_ref().unwrap();
-    let renewed = async |ttl| {
-        backend
-            .locks
-            .lock("doc", ttl)
-            .shared()
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-    };
+    let renewed = async |ttl| hold(backend.locks.lock("doc", ttl).shared().renew()).await;
     let reader = renewed(Duration::from_secs(3)).await;
     tokio::time::sleep(Duration::from_millis(3_500)).await;
     assert!(!reader.is_lost());
@@ -247,12 +239,7 @@ async fn readers_are_not_rejected_beside_a_writer_that_only_tries() {
     let server = RedisServer::start().await;
     let on_redis = patient().connect(&server.url()).await.unwrap();
     for manager in [on_redis, patient().build_in_memory()] {
-        let holder = manager
-            .lock("prices", TTL * 10)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let holder = hold(manager.lock("prices", TTL * 10).shared()).await;
         let locks = manager.clone();
         let writer = tokio::spawn(async move {
             loop {

@@ -4,10 +4,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{
-    LockError, LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, redis_lock,
+    LockError, LockErrorKind, LockManager, OptionFault, ReleaseOutcome, redis_lock,
 };
 use tests::PATIENCE;
-use tests::locks::{Backend, TTL, backends, expect_busy, lock_exclusive, lock_permit, lock_shared};
+use tests::locks::{
+    Backend, TTL, backends, expect_busy, hold, lock_exclusive, lock_permit, lock_shared,
+};
 
 use crate::rwlock::read;
 
@@ -66,32 +68,20 @@ async fn each_caller_applies_its_own_permit_limit() {
 #[tokio::test]
 async fn permit_of_a_crashed_holder_expires_after_its_own_ttl() {
     let check_expiry = async |backend: Backend| {
-        let short = backend
-            .locks
-            .lock("doc", Duration::from_secs(2))
-            .permits(2)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
-        let long = backend
-            .locks
-            .lock("doc", TTL)
-            .permits(2)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let short = hold(backend.locks.lock("doc", Duration::from_secs(2)).permits(2)).await;
+        let long = hold(backend.locks.lock("doc", TTL).permits(2)).await;
         expect_busy(lock_permit(&backend.other_process, "doc", 2).await);
         // `short` is not released before it expires, as if its process had been killed.
         let lost = short.lost();
         let started = Instant::now();
-        let next = backend
-            .other_process
-            .lock("doc", TTL)
-            .permits(2)
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(
+            backend
+                .other_process
+                .lock("doc", TTL)
+                .permits(2)
+                .wait(PATIENCE),
+        )
+        .await;
         assert!(started.elapsed() < PATIENCE / 2, "{:?}", started.elapsed());
         lost.await;
         if let Some(server) = &backend.server {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind, redis};
 use tests::cluster::{ClusterSet, key_in, slot_of};
+use tests::locks::hold;
 use tests::managers::{patient, patient_connection};
 use tests::poll::poll_once;
 use tests::process::ran_in_separate_process;
@@ -54,16 +55,8 @@ async fn release_with_a_late_reply_is_sent_once_and_logged_as_released() {
     }
     let _events = events::global();
     let (server, proxy, locks) = start().await;
-    let awaited = locks
-        .lock("awaited", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let dropped = locks
-        .lock("dropped", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let awaited = hold(locks.lock("awaited", TTL)).await;
+    let dropped = hold(locks.lock("dropped", TTL)).await;
     server.pause();
     drop(dropped);
     assert_eq!(awaited.release().await, ReleaseOutcome::Unknown);
@@ -99,11 +92,7 @@ async fn release_dropped_before_its_reply_is_still_logged_as_released() {
         ("handoff", &own, true),
     ] {
         let key = format!("lock:{name}");
-        let guard = locks
-            .lock(name, TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(name, TTL)).await;
         let mut waiter = pin!(locks.lock(name, TTL).wait(TTL).acquire(OnDrop::Release));
         assert!(!has_waiter || poll_once(waiter.as_mut()).is_pending());
         drop(proxy.take_commands());
@@ -213,12 +202,7 @@ async fn waiter_does_not_join_the_redis_queue_after_a_response_timeout() {
 async fn renewals_succeed_if_every_reply_is_later_than_the_timeout() {
     let (_server, proxy, locks) = start().await;
     let ttl = Duration::from_secs(9);
-    let guard = locks
-        .lock("order:1", ttl)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", ttl).renew()).await;
     let renewals = || {
         proxy
             .commands()
@@ -249,12 +233,12 @@ async fn stalled_importing_node_does_not_fail_renewals_in_slots_that_are_not_mig
         .unwrap();
     let ttl = Duration::from_secs(9);
     let renewed = async |prefix| {
-        locks
-            .lock(Key::verbatim(key_in(prefix, &(0..=5_000))), ttl)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
+        hold(
+            locks
+                .lock(Key::verbatim(key_in(prefix, &(0..=5_000))), ttl)
+                .renew(),
+        )
+        .await
     };
     let moves = renewed("moves:").await;
     let stays = renewed("stays:").await;

@@ -10,6 +10,7 @@ use lock_runtime::{
 };
 use tests::cluster::{ClusterSet, slot_of};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::monitor::Monitor;
 use tests::proxy::{Flow, Proxy};
@@ -61,13 +62,7 @@ async fn enqueue(
 /// Returns once the manager has received all earlier notifications: its connection delivers them in
 /// order.
 async fn receive_notifications(locks: &LockManager) {
-    locks
-        .lock("{a}:other", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(locks.lock("{a}:other", TTL)).await.release().await;
 }
 
 async fn set_full(server: &RedisServer, is_full: bool) {
@@ -83,10 +78,7 @@ async fn held_locks_can_be_extended_retained_and_released_during_oom() {
     let server = RedisServer::start().await;
     let locks = connect(&server.url()).await;
     for mode in MODES {
-        let guard = request(&locks, mode)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(request(&locks, mode)).await;
         set_full(&server, true).await;
         guard
             .extend(LONG)
@@ -97,11 +89,7 @@ async fn held_locks_can_be_extended_retained_and_released_during_oom() {
         assert!(!server.exists(KEY).await, "{mode}");
         set_full(&server, false).await;
 
-        let guard = request(&locks, mode)
-            .hold_at_least(TTL / 2)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(request(&locks, mode).hold_at_least(TTL / 2)).await;
         set_full(&server, true).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released, "{mode}");
         assert!((1..=15_000).contains(&server.pttl(KEY).await), "{mode}");
@@ -151,10 +139,7 @@ async fn lock_with_waiters_is_released_during_oom() {
     let one = connect(&server.url()).await;
     let other = connect(&server.url()).await;
     for (has_local, has_remote) in [(true, false), (false, true), (true, true)] {
-        let guard = request(&one, "plain")
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(request(&one, "plain")).await;
         let mut waiters = Vec::new();
         if has_remote {
             waiters.push(enqueue(&other, &server).await);
@@ -249,10 +234,7 @@ async fn release_succeeds_in_a_migrating_slot() {
     };
     let locks = connect(&migration.cluster.url()).await;
     for mode in MODES {
-        let guard = request(&locks, mode)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(request(&locks, mode)).await;
         let from = migration.begin().await;
         guard.extend(LONG).await.unwrap();
         assert_eq!(guard.release().await, ReleaseOutcome::Released, "{mode}");
@@ -272,10 +254,7 @@ async fn handoff_succeeds_in_a_migrating_slot() {
     let one = connect(&migration.cluster.url()).await;
     let other = connect(&migration.cluster.url()).await;
     for has_local in [false, true] {
-        let guard = request(&one, "plain")
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(request(&one, "plain")).await;
         let mut waiters = tokio::task::JoinSet::new();
         waiters.spawn(enqueue(&other, migration.cluster.owner_of(KEY).await).await);
         if has_local {
@@ -318,10 +297,7 @@ async fn permit_replaces_expired_holder_in_a_migrating_slot() {
     node.call::<()>(&["ZADD", KEY, "1", "expired"]).await;
     node.call::<()>(&["PEXPIRE", KEY, "60000"]).await;
     migration.begin().await;
-    let guard = request(&locks, "permits")
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(request(&locks, "permits")).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -335,10 +311,7 @@ async fn dead_waiters_are_skipped_despite_pattern_subscriber() {
     let proxy = Proxy::start(server.port());
     let one = connect(&server.url()).await;
     let other = connect(&proxy.url()).await;
-    let guard = request(&one, "plain")
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(request(&one, "plain")).await;
     for dead in 0..5 {
         server
             .call::<()>(&[
@@ -387,10 +360,7 @@ async fn key_missing_on_a_demoted_primary_is_not_reported_as_a_lost_lease() {
             let old = RedisServer::start().await;
             let new = RedisServer::start().await;
             let proxy = Proxy::start(old.port());
-            let guard = request(&connect(&proxy.url()).await, mode)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(request(&connect(&proxy.url()).await, mode)).await;
             let port = new.port().to_string();
             old.call::<()>(&[
                 "MIGRATE",
@@ -463,10 +433,7 @@ async fn waiter_with_an_expired_grant_is_not_reported_as_a_holder() {
     let server = RedisServer::start().await;
     let one = connect(&server.url()).await;
     let other = connect(&server.url()).await;
-    let guard = request(&one, "plain")
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(request(&one, "plain")).await;
     let mut waiter = Box::pin(
         one.lock("{a}", Duration::from_millis(100))
             .wait(PATIENCE)
@@ -478,10 +445,7 @@ async fn waiter_with_an_expired_grant_is_not_reported_as_a_holder() {
         !server.exists(KEY).await
     })
     .await;
-    let _held = request(&other, "plain")
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _held = hold(request(&other, "plain")).await;
     assert!(waiter.as_mut().now_or_never().is_none());
     let snapshot = one.snapshot();
     assert_eq!((snapshot.held.len(), snapshot.waiting.len()), (0, 1));

@@ -7,6 +7,7 @@ mod tracking_request;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockErrorKind, LockManager, LockRequest, OnDrop, redis_lock};
+use tests::locks::hold;
 use tests::server::RedisServer;
 use tokio::time::{sleep, timeout};
 
@@ -116,7 +117,7 @@ fn lone_waiter_is_served_if_replies_take_most_of_the_timeout() {
 #[test]
 fn lost_notices_a_deleted_key_if_replies_take_most_of_the_timeout() {
     Scene::play(MS * 400, async |scene| {
-        let guard = scene.lock().acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(scene.lock()).await;
         let (noticed, ()) = tokio::join!(timeout(MS * 2_600, guard.lost()), async {
             sleep(MS * 1_000).await;
             assert!(!guard.is_lost());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::{ClusterSet, key_in};
+use tests::locks::hold;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::proxy::{Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -32,12 +33,7 @@ async fn call_with_the_wait_option_retries_after_loading_and_busy_replies() {
                 .unwrap_err()
                 .is_unavailable()
         );
-        let guard = locks
-            .lock("order:1", TTL)
-            .wait(TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL).wait(TTL)).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
 }
@@ -112,12 +108,12 @@ async fn script_rejected_by_an_isolated_primary_is_retried_on_the_new_primary() 
     let reply = "ERR Script attempted to execute a write command while the cluster is down and readonly script: 1a2b";
     proxies.for_node(old).every("EVALSHA", Fault::error(reply));
     cluster.fail_over_to(cluster.replica_of(old)).await;
-    let guard = locks
-        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL)
-        .fenced()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(
+        locks
+            .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL)
+            .fenced(),
+    )
+    .await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -131,13 +127,7 @@ async fn connecting_to_a_quorum_succeeds_if_one_server_replies_busy_to_select() 
         .await
         .unwrap();
     assert_eq!(
-        locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await,
+        hold(locks.lock("order:1", TTL)).await.release().await,
         ReleaseOutcome::Released
     );
 
@@ -164,12 +154,8 @@ async fn waiter_retries_if_a_sentinel_managed_primary_replies_busy_to_the_handsh
         proxy.next("SELECT", Fault::error(BUSY));
     }
     proxy.cut();
-    locks
-        .lock("order:1", TTL)
-        .wait(TTL)
-        .acquire(OnDrop::Release)
+    hold(locks.lock("order:1", TTL).wait(TTL))
         .await
-        .unwrap()
         .release()
         .await;
 }
@@ -206,13 +192,7 @@ async fn native_release_option_stays_enabled_after_delex_is_temporarily_rejected
     );
     for _ in 0..2 {
         assert_eq!(
-            locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
-                .release()
-                .await,
+            hold(locks.lock("order:1", TTL)).await.release().await,
             ReleaseOutcome::Released
         );
     }

@@ -8,6 +8,7 @@ use lock_runtime::{
     LockError, LockErrorKind, LockGuard, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind,
     redis, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, patient};
 use tests::monitor::Monitor;
 use tests::proxy::{Command, Fault, Flow, Proxy};
@@ -523,7 +524,6 @@ mod late_acquisition {
 
 /// An extension whose reply is lost may still have prolonged the key (guarantee 3).
 mod lost_extension_reply {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -533,11 +533,7 @@ mod lost_extension_reply {
     async fn release_of_an_extended_lease_is_retried_past_the_first_ttl() {
         let (server, proxy, locks) = behind_a_proxy().await;
         let ttl = Duration::from_secs(3);
-        let guard = locks
-            .lock("order:1", ttl)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", ttl)).await;
         let granted = Instant::now();
         proxy.every_where(
             |command| command.is_script_on("lock:order:1"),
@@ -579,7 +575,6 @@ mod lost_extension_reply {
 
 /// A release is resent because its connection closed (guarantee 4).
 mod resent_release {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -590,11 +585,7 @@ mod resent_release {
     #[tokio::test]
     async fn resent_release_that_finds_another_holder_returns_unknown() {
         let (server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         drop(proxy.take_commands());
         proxy.next("EVALSHA", Fault::CutReply);
         let release = tokio::spawn(guard.release());

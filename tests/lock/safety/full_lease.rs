@@ -7,9 +7,10 @@
 use std::env;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, FromRedisValue};
+use tests::locks::hold;
 use tests::process::{Process, pause_self};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -41,11 +42,7 @@ impl Bank {
         ledger.set("balance", "0").await;
         ledger.set("fault", fault).await;
         let locks = connect_manager(&lock_server.url()).await;
-        let guard = locks
-            .lock("account", PATIENCE * 6)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("account", PATIENCE * 6)).await;
 
         let lock_url = lock_server.url();
         let ledger_url = ledger.url();
@@ -82,13 +79,7 @@ impl Bank {
         }
         // Make a round trip to Redis, so that this manager has received the notification that other
         // processes are waiting, and the release below hands the lock off.
-        locks
-            .lock("other", PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await;
+        hold(locks.lock("other", PATIENCE)).await.release().await;
         guard.release().await;
         Self {
             _lock_server: lock_server,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -194,7 +195,6 @@ async fn check_release_after_takeover(backend: Backend) {
 
 /// Covers guarantee 2 (ownership) and guarantee 4 (accurate errors).
 mod on_redis {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -225,11 +225,7 @@ mod on_redis {
             !server.exists("lock:order:1").await
         })
         .await;
-        let b = locks
-            .lock("order:1", LONG)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let b = hold(locks.lock("order:1", LONG)).await;
 
         server.del("lock:order:1").await;
 
@@ -289,11 +285,7 @@ mod in_memory {
                     .is_busy()
             );
             tokio::time::sleep(Duration::from_millis(1_001)).await;
-            locks
-                .lock("report", LONG)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
+            hold(locks.lock("report", LONG)).await
         });
         a.unwrap();
         assert_eq!(paused_start.elapsed().as_secs(), 40);

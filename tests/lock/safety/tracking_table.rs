@@ -12,6 +12,7 @@ use std::time::Duration;
 use lock_runtime::{
     Key, LockError, LockErrorKind, LockGuard, OnDrop, OnLost, ReleaseOutcome, redis_lock,
 };
+use tests::locks::hold;
 use tests::locks::{TTL, expect_busy, lock_exclusive, two_processes};
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
@@ -32,19 +33,13 @@ async fn calls_for_free_keys_leave_no_entry() {
         })
         .await;
         on.each_mode("wait, renew and extend", async |scene| {
-            let guard = scene
-                .request()
-                .wait(PATIENCE)
-                .renew()
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(scene.request().wait(PATIENCE).renew()).await;
             guard.extend(TTL * 2).await.unwrap();
             release(Ok(guard)).await;
         })
         .await;
         on.each_mode("drop", async |scene| {
-            drop(scene.request().acquire(OnDrop::Release).await.unwrap());
+            drop(hold(scene.request()).await);
         })
         .await;
         on.each_mode("hold_at_least", async |scene| {

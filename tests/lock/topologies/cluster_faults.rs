@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Key, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of, start_behind_a_proxy, start_single};
+use tests::locks::hold;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -72,12 +73,12 @@ async fn calls_move_from_an_unresponsive_node_to_its_promoted_replica() {
     };
     let affected = key_in("a:", &(0..=5_000));
     let other = key_in("b:", &(6_000..=10_000));
-    let renewed = locks
-        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let renewed = hold(
+        locks
+            .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
+            .renew(),
+    )
+    .await;
     eventually("the replica has the key", PATIENCE, async || {
         cluster
             .replica_of(unresponsive)
@@ -145,12 +146,12 @@ async fn unresponsive_node_does_not_delay_renewals_on_healthy_nodes() {
     let builder = tests::managers::patient().address_map(proxies.address_map());
     let locks = builder.connect(&proxies.url()).await.unwrap();
     let unresponsive = proxies.for_node(&cluster.nodes()[0]);
-    let first = locks
-        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), long)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let first = hold(
+        locks
+            .lock(Key::verbatim(key_in("a:", &(0..=5_000))), long)
+            .renew(),
+    )
+    .await;
     let key = first.key().to_owned();
     unresponsive.every_where(
         move |command| command.is_script_on(&key),
@@ -160,12 +161,12 @@ async fn unresponsive_node_does_not_delay_renewals_on_healthy_nodes() {
         .wait_for_where(|command| command.is_script_on(first.key()))
         .await;
     unresponsive.black_hole();
-    let guard = locks
-        .lock(Key::verbatim(key_in("b:", &(6_000..=10_000))), short)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(
+        locks
+            .lock(Key::verbatim(key_in("b:", &(6_000..=10_000))), short)
+            .renew(),
+    )
+    .await;
     // Only a renewal sent from now on can move the lease's local deadline past `until`.
     let until = Instant::now() + short;
     eventually("the lease is renewed", PATIENCE, async || {
@@ -240,12 +241,12 @@ async fn renewals_with_replica_acknowledgement_move_to_the_new_primary() {
         .replicas_within(PATIENCE / 2);
     let locks = builder.connect(&cluster.url()).await.unwrap();
     let old = &cluster.nodes()[0];
-    let guard = locks
-        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(
+        locks
+            .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
+            .renew(),
+    )
+    .await;
     cluster.fail_over_to(cluster.replica_of(old)).await;
     // Only a renewal sent from now on can move the lease's local deadline past `until`.
     let until = Instant::now() + TTL;
@@ -347,12 +348,12 @@ async fn calls_move_from_a_loading_node_to_its_promoted_replica() {
     let locks = connect_through(&proxies).await;
     let loading = &cluster.nodes()[0];
     let key = key_in("a:", &(0..=5_000));
-    let renewed = locks
-        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL / 2)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let renewed = hold(
+        locks
+            .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL / 2)
+            .renew(),
+    )
+    .await;
     let is_data_command =
         |command: &Command| !["HELLO", "CLIENT"].iter().any(|name| command.is(name));
     let reply = Fault::error("LOADING Redis is loading the dataset in memory");
@@ -497,11 +498,7 @@ mod migrated_slot {
         let locks = connect_through(&proxies).await;
         let from = &cluster.nodes()[0];
         let to = &cluster.nodes()[1];
-        let guard = locks
-            .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL)).await;
         let key = guard.key().to_owned();
         let slot = slot_of(guard.key());
         cluster.move_slots(slot..=slot, from, to).await;
@@ -516,11 +513,7 @@ mod migrated_slot {
             .map(|slot| (slot, key_in("b:", &(slot..=slot))))
             .next();
         let (slot, name) = other.expect("there are more slots");
-        let dropped = locks
-            .lock(Key::verbatim(name), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let dropped = hold(locks.lock(Key::verbatim(name), TTL)).await;
         let key = dropped.key().to_owned();
         cluster.move_slots(slot..=slot, from, to).await;
         drop(dropped);
@@ -587,11 +580,7 @@ async fn ask_redirect_reaches_a_node_without_slots() {
     );
     let url = format!("redis+cluster://127.0.0.1:{}", to_old.port());
     let locks = tests::managers::patient().connect(&url).await.unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert!(new.exists(KEY).await);
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
@@ -682,11 +671,7 @@ async fn lock_listing_is_marked_incomplete_if_a_node_is_down() {
     let cluster = ClusterSet::start_small().await;
     let proxies = cluster.proxies();
     let locks = connect_through(&proxies).await;
-    let _guard = locks
-        .lock(Key::verbatim(key_in("a:", &(0..=1_000))), TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _guard = hold(locks.lock(Key::verbatim(key_in("a:", &(0..=1_000))), TTL)).await;
     assert!(locks.list("*").await.unwrap().are_all);
     cluster.nodes()[0].kill().await;
     let found = locks.list("*").await.unwrap();
@@ -701,11 +686,7 @@ async fn lock_listing_skips_a_node_that_fails_during_the_search() {
     let proxies = cluster.proxies();
     let locks = connect_through(&proxies).await;
     let name = key_in("a:", &(0..=1_000));
-    let guard = locks
-        .lock(Key::verbatim(name), TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock(Key::verbatim(name), TTL)).await;
     for fault in [Fault::CutRequest, Fault::HoldReply] {
         let failing = proxies.for_node(&cluster.nodes()[1]);
         failing.every("SCAN", fault);

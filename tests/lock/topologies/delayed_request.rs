@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop};
+use tests::locks::hold;
 use tests::managers::patient_config;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::sentinels::start_with_replica;
@@ -79,12 +80,7 @@ async fn shutdown_waits_for_a_delayed_request_whose_retry_was_granted() {
     let (server, proxy, locks) = behind_a_pool().await;
     proxy.next_where(uses_the_key, Fault::HoldRequest);
     let waiter = locks.lock("order:1", TTL).wait(PATIENCE);
-    waiter
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(waiter).await.release().await;
     locks.shutdown(Duration::from_secs(1)).await.unwrap_err();
 
     proxy.pass();

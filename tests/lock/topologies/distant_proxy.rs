@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, StoreErrorKind};
+use lock_runtime::{LockManager, StoreErrorKind};
 use tests::PATIENCE;
 use tests::events::Recorder;
 use tests::known_proxies::Double;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::Fault;
 use tests::server::RedisServer;
@@ -27,11 +28,7 @@ async fn list_outlasts_a_handshake_that_is_longer_than_the_response_timeout() {
     let proxy = Double::Predixy.start(&server);
     let builder = patient().response_timeout(RESPONSE_TIMEOUT);
     let locks = builder.connect(&with_select(&proxy.url())).await.unwrap();
-    let guard = locks
-        .lock("order:1", HOUR)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", HOUR)).await;
     proxy.every("SELECT", Fault::DelayReply(RESPONSE_TIMEOUT * 2));
     let found = locks.list("*").within(HOUR).await.unwrap();
     assert!(found.are_all);
@@ -78,11 +75,7 @@ async fn list_with_a_short_time_limit_has_a_response_timeout_to_connect() {
     let server = RedisServer::start().await;
     let proxy = Double::Predixy.start(&server);
     let locks = patient().connect(&with_select(&proxy.url())).await.unwrap();
-    let guard = locks
-        .lock("order:1", HOUR)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", HOUR)).await;
     proxy.every("SELECT", Fault::DelayReply(Duration::from_millis(500)));
     let found = locks.list("*").within(Duration::ZERO).await.unwrap();
     assert_eq!((found.locks.len(), found.are_all), (1, false));

@@ -14,6 +14,7 @@ use lock_runtime::{Key, LockManager, OnDrop, redis};
 use redis::aio::MultiplexedConnection;
 use tests::clock::{instant_ns, now_ns};
 use tests::history::{History, Interval, Violation};
+use tests::locks::hold;
 use tests::process::{Process, one_at_a_time};
 use tests::sentinels::SentinelSet;
 use tests::{PATIENCE, TempDir, eventually, temp_dir};
@@ -210,13 +211,7 @@ async fn exclusion_and_call_time_limits_hold_when_the_primary_is_killed() {
         .connect(&set.url())
         .await
         .unwrap();
-    locks
-        .lock("before", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(locks.lock("before", TTL)).await.release().await;
 
     let old = &set.servers()[0];
     old.kill().await;

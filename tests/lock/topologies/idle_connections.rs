@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockManager, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies};
-use tests::locks::{TTL, lock_exclusive};
+use tests::locks::{TTL, hold, lock_exclusive};
 use tests::proxy::{Command, Proxy};
 use tests::quorum::{QuorumSet, url_through};
 use tests::sentinels::{ScriptedSentinel, url_of_scripted, wait_for_replicas};
@@ -145,12 +145,7 @@ async fn assert_calls_succeed(locks: &LockManager, key: &str) {
 }
 
 async fn assert_lease_is_renewed(locks: &LockManager, key: &str) {
-    let guard = locks
-        .lock(Key::verbatim(key), RENEWED_TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock(Key::verbatim(key), RENEWED_TTL).renew()).await;
     // Only a renewal can move the local deadline past this time.
     let until = Instant::now() + RENEWED_TTL;
     let is_renewed = async || Instant::now() + guard.remaining() > until;
@@ -177,12 +172,7 @@ async fn wait_for_prompt_handoffs(
         while !(is_prompt() && is_subscribed()) {
             let bodies = ends.borrow().len();
             assert!(Instant::now() < give_up, "{bodies} slow hand-offs");
-            let guard = locks
-                .lock("contended", TTL)
-                .wait(TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("contended", TTL).wait(TTL)).await;
             // The body outlasts the turn of its process, so that the next process gets the lock.
             tokio::time::sleep(Duration::from_millis(25)).await;
             ends.borrow_mut().push(stopwatch.elapsed());

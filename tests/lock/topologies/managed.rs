@@ -10,6 +10,7 @@ use tests::PATIENCE;
 use tests::cluster;
 use tests::conformance::{Managers, assert_conformance};
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::server::RedisServer;
@@ -157,13 +158,7 @@ async fn scripts_work_with_dragonfly_lua_semantics() {
     proxy.every("EVAL", Fault::PrependToScript(LUA));
     let (warnings, managers) = connect_with_warnings(&proxy.url()).await;
     assert_eq!(warnings, Vec::<String>::new());
-    let reader = managers
-        .one
-        .lock("catalog", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let reader = hold(managers.one.lock("catalog", TTL).shared()).await;
     reader.extend(TTL * 2).await.unwrap();
     let found = managers
         .other
@@ -247,11 +242,7 @@ async fn server_without_cluster_slots_needs_a_standalone_url() {
 
     let server = RedisServer::start_with(&["--rename-command", "CLUSTER", ""]).await;
     let locks = patient().connect(&server.url()).await.unwrap();
-    let guard = locks
-        .lock("order:1", PATIENCE * 3)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", PATIENCE * 3)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 

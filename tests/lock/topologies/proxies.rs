@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
+use lock_runtime::{LockManager, ReleaseOutcome, StoreErrorKind};
 use tests::conformance::{Managers, assert_conformance};
 use tests::fairness::assert_every_process_gets_a_share;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
@@ -16,11 +17,7 @@ use super::known_proxies::assert_calls_fail_until_scripts_are_allowed;
 const TTL: Duration = Duration::from_secs(30);
 
 pub(super) async fn lock_and_release(locks: &LockManager) {
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -70,12 +67,7 @@ async fn waiting_inspecting_and_releasing_through_twemproxy_need_no_reconnect() 
     let locks = patient().connect(&counter.url()).await.unwrap();
     let accepted = counter.accepted();
     server.set_px("lock:order:1", "another holder", 300).await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .wait(TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL).wait(TTL)).await;
     assert!(locks.inspect("order:1").await.unwrap().is_some());
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     assert_eq!(counter.accepted(), accepted);

@@ -14,6 +14,7 @@ use lock_runtime::{
     Key, LockErrorKind, LockManager, OnDrop, OptionFault, ReleaseOutcome, ServerRole, TopologyKind,
 };
 use tests::history::History;
+use tests::locks::hold;
 use tests::monitor::Monitor;
 use tests::poll::drop_after;
 use tests::quorum::QuorumSet;
@@ -46,11 +47,7 @@ async fn lock_costs_two_commands_per_server() {
     let locks = connect_patient(&quorum).await;
     let monitors: Vec<_> = quorum.servers().iter().map(Monitor::attach).collect();
     for _ in 0..20 {
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         eventually("all servers have the key", PATIENCE, async || {
             quorum.count(KEY).await == 5
         })
@@ -102,12 +99,7 @@ async fn stale_key_on_one_server_does_not_block_a_waiter() {
                 server.del(KEY).await;
             }
         }
-        let guard = locks
-            .lock("order:1", TTL)
-            .wait(Duration::from_millis(30))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL).wait(Duration::from_millis(30))).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
 }
@@ -152,11 +144,7 @@ async fn multi_key_and_read_locks_block_conflicting_calls_on_a_quorum() {
     let quorum = QuorumSet::start(3).await;
     let locks = connect_patient(&quorum).await;
     let others = connect_patient(&quorum).await;
-    let both = locks
-        .lock_all(["a", "b"], TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let both = hold(locks.lock_all(["a", "b"], TTL)).await;
     let error = others
         .lock_all(["b", "c"], TTL)
         .acquire(OnDrop::Release)
@@ -173,18 +161,8 @@ async fn multi_key_and_read_locks_block_conflicting_calls_on_a_quorum() {
     );
     assert_eq!(both.release().await, ReleaseOutcome::Released);
 
-    let one = locks
-        .lock("r", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let other = others
-        .lock("r", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let one = hold(locks.lock("r", TTL).shared()).await;
+    let other = hold(others.lock("r", TTL).shared()).await;
     assert_eq!(
         others
             .lock("r", TTL)
@@ -206,13 +184,7 @@ async fn multi_key_and_read_locks_block_conflicting_calls_on_a_quorum() {
     );
     assert_eq!(other.release().await, ReleaseOutcome::Released);
     assert_eq!(
-        locks
-            .lock("r", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await,
+        hold(locks.lock("r", TTL)).await.release().await,
         ReleaseOutcome::Released
     );
     wait_until_no_keys(&quorum).await;
@@ -225,19 +197,11 @@ async fn waiter_is_woken_by_the_release() {
     let quorum = QuorumSet::start(3).await;
     let locks = connect_patient(&quorum).await;
     let others = connect_patient(&quorum).await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     let monitors: Vec<_> = quorum.servers().iter().map(Monitor::attach).collect();
     let waiting = tokio::spawn(async move {
-        others
-            .lock("order:1", TTL)
-            .wait(TTL)
-            .acquire(OnDrop::Release)
+        hold(others.lock("order:1", TTL).wait(TTL))
             .await
-            .unwrap()
             .release()
             .await
     });
@@ -283,11 +247,7 @@ async fn quorum_is_unavailable_only_without_a_majority() {
         server.kill().await;
     }
     for _ in 0..50 {
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
     servers[2].kill().await;
@@ -344,11 +304,7 @@ async fn calls_do_not_wait_for_unresponsive_servers() {
         .response_timeout(RESPONSE_TIMEOUT);
     let locks = builder.connect(&quorum.url()).await.unwrap();
     let cycle = async || {
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     };
     cycle().await;
@@ -476,12 +432,7 @@ async fn renewal_restores_the_key_on_a_restarted_server() {
     let quorum = QuorumSet::start(3).await;
     let locks = connect_patient(&quorum).await;
     let others = connect_patient(&quorum).await;
-    let guard = locks
-        .lock("order:1", Duration::from_secs(6))
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_secs(6)).renew()).await;
     let history = History::new();
     let section = history.enter(
         guard.key(),

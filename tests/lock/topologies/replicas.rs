@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use lock_runtime::{Key, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, StoreErrorKind};
 use tests::cluster::ClusterSet;
 use tests::events;
+use tests::locks::hold;
 use tests::monitor::{Executed, Monitor};
 use tests::proxy::{Fault, Proxy};
 use tests::sentinels::start_with_replica;
@@ -31,11 +32,7 @@ async fn granted_lock_is_on_the_replica() {
     primary.load_scripts().await;
     let locks = connect_acknowledged(&primary).await;
     let monitor = Monitor::attach(&primary);
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(replica.get(KEY).await.as_deref(), Some(guard.token()));
     guard.extend(TTL * 2).await.unwrap();
     assert!(replica.pttl(KEY).await > 30_000);
@@ -67,7 +64,7 @@ async fn granted_lock_is_on_the_replica() {
         locks.lock("b", TTL).permits(2),
         locks.lock("c", TTL).fenced(),
     ] {
-        let guard = request.acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(request).await;
         assert!(replica.exists(guard.key()).await);
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
@@ -78,13 +75,7 @@ async fn granted_lock_is_on_the_replica() {
 async fn concurrent_acquisitions_share_a_wait_command() {
     let (primary, replica) = start_with_replica().await;
     let locks = connect_acknowledged(&primary).await;
-    drop(
-        locks
-            .lock("warm", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    );
+    drop(hold(locks.lock("warm", TTL)).await);
     let monitor = Monitor::attach(&primary);
     let tasks: Vec<_> = (0..200)
         .map(|n| {
@@ -121,11 +112,7 @@ async fn unacknowledged_grant_is_rolled_back() {
         .connect(&primary.url())
         .await
         .unwrap();
-    let held = locks
-        .lock("held", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("held", TTL)).await;
     replica.kill().await;
     let before = held.remaining();
     let error = held.extend(TTL * 2).await.unwrap_err();
@@ -217,11 +204,7 @@ async fn check_for_the_wait_command_is_retried_after_a_loading_reply() {
         "WAIT",
         Fault::error("LOADING Redis is loading the dataset in memory"),
     );
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
@@ -284,11 +267,7 @@ async fn connect_checks_for_the_wait_command_and_unsafe_server_settings() {
 /// Acquires and releases a lock on each of the connections that send `WAIT`.
 async fn use_all_connections(locks: &LockManager) {
     for n in 0..8 {
-        let guard = locks
-            .lock(Key::verbatim(format!("warm:{n}")), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(Key::verbatim(format!("warm:{n}")), TTL)).await;
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
     }
 }
@@ -351,7 +330,7 @@ async fn no_op_extension_still_needs_acknowledgement() {
         locks.lock("order:1", TTL),
         locks.lock("order:2", TTL).shared(),
     ] {
-        let held = request.acquire(OnDrop::Release).await.unwrap();
+        let held = hold(request).await;
         replica.pause();
         for ttl in [TTL * 10, TTL * 5, TTL * 5, TTL * 5] {
             let error = held.extend(ttl).await.expect_err("the replica is paused");
@@ -389,12 +368,7 @@ async fn calls_succeed_after_a_firewall_drops_idle_connections() {
         .replicas_within(PATIENCE / 4);
     let locks = builder.connect(&proxy.url()).await.unwrap();
     use_all_connections(&locks).await;
-    let renewed = locks
-        .lock("renewed", Duration::from_secs(18))
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let renewed = hold(locks.lock("renewed", Duration::from_secs(18)).renew()).await;
     let renewals = || {
         proxy
             .commands()

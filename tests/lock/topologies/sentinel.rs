@@ -10,6 +10,7 @@ use lock_runtime::{
 };
 use redis::aio::MultiplexedConnection;
 use tests::history::History;
+use tests::locks::hold;
 use tests::monitor::Monitor;
 use tests::proxy::{Fault, Proxy};
 use tests::sentinels::{ScriptedSentinel, SentinelSet, url_of_scripted};
@@ -104,11 +105,7 @@ async fn primary_is_discovered_through_sentinels() {
     let set = SentinelSet::start().await;
     set.tolerate_stalls().await;
     let locks = connect_patient(&set).await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(
         set.servers()[0].get(guard.key()).await.as_deref(),
         Some(guard.token())
@@ -250,12 +247,7 @@ async fn locks_survive_a_killed_primary() {
         .replicas_within(PATIENCE / 4)
         .response_timeout(PATIENCE);
     let patient = patient.connect(&set.url()).await.unwrap();
-    let renewed = patient
-        .lock("renewed", Duration::from_secs(20))
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let renewed = hold(patient.lock("renewed", Duration::from_secs(20)).renew()).await;
     let old = &set.servers()[0];
     old.kill().await;
     let error = locks
@@ -299,12 +291,12 @@ async fn no_call_fails_during_a_graceful_failover() {
             while !stop.load(Ordering::Relaxed) {
                 // The call uses `wait`, because the key can briefly remain on a new primary that
                 // did not receive the previous release.
-                let guard = locks
-                    .lock(Key::verbatim(format!("n:{n}")), TTL)
-                    .wait(PATIENCE)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(
+                    locks
+                        .lock(Key::verbatim(format!("n:{n}")), TTL)
+                        .wait(PATIENCE),
+                )
+                .await;
                 // Limits the rate, because the manager replays at most 10,000 releases.
                 tokio::time::sleep(Duration::from_millis(4)).await;
                 guard.release().await;
@@ -342,11 +334,7 @@ async fn calls_move_from_an_unresponsive_primary_to_its_promoted_replica() {
         .connect(&set.url())
         .await
         .unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let old = &set.servers()[0];
     old.pause();
@@ -381,11 +369,7 @@ async fn waiter_acquires_on_the_new_primary() {
     set.tolerate_stalls().await;
     let holder = connect_patient(&set).await;
     let waiter = connect_patient(&set).await;
-    let guard = holder
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(holder.lock("order:1", TTL)).await;
     let waiting = tokio::spawn(async move {
         waiter
             .lock("order:1", TTL)
@@ -469,11 +453,7 @@ mod scripted {
 
         /// Acquires a lock, and asserts that the server at index `server` granted it.
         async fn assert_granted_by(&self, locks: &LockManager, server: usize) {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             let found = self.servers[server].get(guard.key()).await;
             assert_eq!(
                 found.as_deref(),
@@ -521,11 +501,7 @@ mod scripted {
             "the new primary grants the lock",
             PATIENCE / 2,
             async || {
-                let guard = locks
-                    .lock("order:2", TTL)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock("order:2", TTL)).await;
                 let is_on_server = new.exists(guard.key()).await;
                 guard.release().await;
                 is_on_server
@@ -588,11 +564,7 @@ mod scripted {
         set.switch(0, 1).await;
         let new = &set.servers[1];
         eventually("the new primary grants the lock", PATIENCE, async || {
-            let guard = locks
-                .lock("order:2", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:2", TTL)).await;
             let is_on_server = new.exists(guard.key()).await;
             guard.release().await;
             is_on_server
@@ -681,11 +653,7 @@ mod scripted {
                 call.abort();
                 drop(call.await);
             } else {
-                let guard = locks
-                    .lock("order:7", TTL)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let guard = hold(locks.lock("order:7", TTL)).await;
                 eventually("the replica has the key", PATIENCE, new_has_key).await;
                 new.call::<()>(&["REPLICAOF", "NO", "ONE"]).await;
                 if how == "awaited" {
@@ -719,18 +687,8 @@ mod scripted {
         let set = Scripted::start(3).await;
         let locks = set.connect_and_subscribe().await;
         let others = set.connect_and_subscribe().await;
-        let renewed = locks
-            .lock("renewed", TTL / 10)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
-        let fenced = locks
-            .lock("fenced", TTL)
-            .fenced()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let renewed = hold(locks.lock("renewed", TTL / 10).renew()).await;
+        let fenced = hold(locks.lock("fenced", TTL).fenced()).await;
         for sentinel in 0..3 {
             set.switch(sentinel, 1).await;
         }
@@ -738,13 +696,7 @@ mod scripted {
             .await
             .expect("the renewal finds no key");
         assert_eq!(renewed.release().await, ReleaseOutcome::NotHeld);
-        let next = others
-            .lock("fenced", TTL)
-            .fenced()
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(others.lock("fenced", TTL).fenced().wait(PATIENCE)).await;
         assert!(
             next.fence() > fenced.fence(),
             "{:?} after {:?}",

@@ -11,7 +11,7 @@ use lock_runtime::{
     redis_lock,
 };
 use tests::events::{Event, Recorder};
-use tests::locks::{TTL, expect_busy, lock_exclusive};
+use tests::locks::{TTL, expect_busy, hold, lock_exclusive};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Proxy};
 use tests::quorum::{url_of, url_through};
@@ -293,11 +293,7 @@ impl Unconfirmed {
         let key = format!("lock:{}", names[key]);
         let fails = move |command: &Command| command.args.get(3) == Some(&key.as_bytes().to_vec());
         links[2].next_where(fails.clone(), fault);
-        let guard = locks
-            .lock_all(names.iter().map(Key::verbatim), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock_all(names.iter().map(Key::verbatim), TTL)).await;
         links[2].wait_for_where(fails).await;
         Self {
             members,
@@ -410,11 +406,7 @@ async fn most_keys_that_a_call_may_have_are_confirmed_through_twemproxy() {
     let sharded = Sharded::start(2, HONOURS_TAGS).await;
     let locks = sharded.connect().await;
     let names = |tag| -> Vec<_> { (0..1000).map(|sku| format!("{tag}stock:{sku}")).collect() };
-    let guard = locks
-        .lock_all(names("{shop}:").into_iter().map(Key::verbatim), TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock_all(names("{shop}:").into_iter().map(Key::verbatim), TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     let error = locks
         .lock_all(names("").into_iter().map(Key::verbatim), TTL)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use lock_runtime::{Credentials, LockManager, OnDrop, Tls};
 use tests::events::{self, Recorder};
 use tests::free_port;
+use tests::locks::hold;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::process::ran_in_separate_process;
 use tests::proxy::{Fault, Proxy};
@@ -45,10 +46,7 @@ async fn server_events_keep_their_names_and_fields() {
 
     let [renewed, released] =
         ["renewed", "released"].map(|key| locks.lock(key, Duration::from_secs(3)));
-    let (renewed, released) = (
-        renewed.renew().acquire(OnDrop::Release).await.unwrap(),
-        released.acquire(OnDrop::Release).await.unwrap(),
-    );
+    let (renewed, released) = (hold(renewed.renew()).await, hold(released).await);
     server.kill().await;
     tokio::join!(renewed.lost(), released.release());
     assert_event(
@@ -101,11 +99,7 @@ async fn rejected_release_keeps_its_event() {
     }
     let events = events::global();
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks
-        .lock("order:1", Duration::from_mins(10))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", Duration::from_mins(10))).await;
     proxy.every_where(
         |command| command.is_script_on("lock:order:1"),
         Fault::error("NOPERM this user has no permissions to access one of the keys"),

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use lock_runtime::{OnDrop, Tls};
+use lock_runtime::Tls;
 use tests::cluster::start_single;
 use tests::free_port;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::sentinels::{ScriptedSentinel, url_of_scripted};
 use tests::server::RedisServer;
@@ -121,11 +122,7 @@ async fn urls_of_several_servers_still_connect() {
         .map(|server| format!("127.0.0.1:{}", server.port()));
     let url = format!("redis+quorum://{}?db=2&protocol=2", hosts.join(","));
     let locks = patient().connect(&url).await.unwrap();
-    let _guard = locks
-        .lock("order:1", Duration::from_mins(10))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _guard = hold(locks.lock("order:1", Duration::from_mins(10))).await;
     let mut holders = 0;
     for server in &servers {
         let keyspace: String = server.call(&["INFO", "keyspace"]).await;

@@ -7,6 +7,7 @@ use lock_runtime::{
     Holder, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
     StoreErrorKind, redis, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::server::RedisServer;
 
@@ -98,11 +99,7 @@ async fn busy_error_reports_the_holder_and_whether_its_work_is_done() {
                 .is_some_and(|left| left > TTL / 4 && left <= TTL)
         );
     }
-    let running = others
-        .lock("payment:8", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let running = hold(others.lock("payment:8", TTL)).await;
     let error = pay(&ours, 8).await.unwrap_err();
     assert_eq!(error.holder().map(Holder::token), Some(running.token()));
     assert!(!error.is_done());
@@ -210,12 +207,7 @@ async fn busy_error_describes_a_stored_value_that_is_not_a_lock() {
         .await
         .unwrap_err();
     assert!(error.to_string().ends_with(" ms)"), "{error}");
-    let _reader = locks
-        .lock("doc", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _reader = hold(locks.lock("doc", TTL).shared()).await;
     let error = locks
         .lock("doc", TTL)
         .wait(short)
@@ -270,13 +262,5 @@ async fn combining_shared_and_permits_fails_with_an_error_that_names_both() {
         let error = request.acquire(OnDrop::Release).await.unwrap_err();
         assert_eq!(error.option_fault(), Some(OptionFault::SharedAndPermits));
     }
-    drop(
-        locks
-            .lock("doc", TTL)
-            .permits(2)
-            .permits(3)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    );
+    drop(hold(locks.lock("doc", TTL).permits(2).permits(3)).await);
 }

@@ -7,6 +7,7 @@ use lock_runtime::{
     Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
     StoreErrorKind, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
@@ -172,12 +173,7 @@ async fn overflowing_max_hold_means_no_limit() {
     let locks = LockManager::in_memory();
     let years = |n: u64| Duration::from_secs(n * 365 * 86_400);
     for limit in [Duration::MAX, years(11)] {
-        let guard = locks
-            .lock("order:7", years(10))
-            .max_hold(limit)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:7", years(10)).max_hold(limit)).await;
         guard.release().await;
         locks.scope(renewed(7, years(10), limit)).await.unwrap();
     }
@@ -261,22 +257,11 @@ async fn fenced_key_with_a_stray_brace_is_rejected() {
         assert!(error.to_string().contains("`}`"), "{error}");
         assert_eq!(proxy.take_commands(), [], "{key}");
         // Without `fenced`, the key is accepted, because no counter has to share its slot.
-        locks
-            .lock(key, TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await;
+        hold(locks.lock(key, TTL)).await.release().await;
         drop(proxy.take_commands());
     }
     for key in ["x", "{x}", "a{x}b", "{{x}}", "a}{x}", "{x", "{x}}"] {
-        let guard = managers[0]
-            .lock(key, TTL)
-            .fenced()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(managers[0].lock(key, TTL).fenced()).await;
         assert!(guard.fence().is_some());
         guard.release().await;
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
 
@@ -15,12 +16,7 @@ fn builder() -> LockManagerBuilder {
 /// Checks that a lock excludes another manager, is renewed and is released.
 async fn assert_lock_works(server: &RedisServer, locks: LockManager) {
     let other = builder().build_on(server.connection().await);
-    let guard = locks
-        .lock("order:1", TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL).renew()).await;
     assert!(
         other
             .lock("order:1", TTL)
@@ -113,11 +109,5 @@ async fn replicas_with_a_user_supplied_connection_grant_no_lock() {
     }
     assert!(!server.exists(KEY).await);
     let in_memory = replicated().build_in_memory();
-    in_memory
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(in_memory.lock("order:1", TTL)).await.release().await;
 }

@@ -2,6 +2,7 @@
 //! checks for servers that Sentinel or Cluster announces by IP address.
 
 use lock_runtime::{Key, LockManager, LockManagerBuilder, OnDrop};
+use tests::locks::hold;
 use tests::process::{ONE_TEST_PASSED, Process, is_alone};
 use tests::temp_dir;
 
@@ -9,11 +10,8 @@ use super::*;
 
 pub(super) async fn lock_and_release(locks: &LockManager, key: &str) {
     assert_eq!(
-        locks
-            .lock(Key::verbatim(key), TTL)
-            .acquire(OnDrop::Release)
+        hold(locks.lock(Key::verbatim(key), TTL))
             .await
-            .unwrap()
             .release()
             .await,
         ReleaseOutcome::Released
@@ -206,11 +204,7 @@ async fn primary_announced_by_ip_may_use_a_certificate_for_the_url_host() {
         .connect(&url)
         .await
         .unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(
         set.servers()[0].get(guard.key()).await.as_deref(),
         Some(guard.token())

@@ -5,7 +5,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use lock_runtime::{LockManager, OnDrop};
+use lock_runtime::LockManager;
+use tests::locks::hold;
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Flow, Proxy};
@@ -97,11 +98,7 @@ async fn request_sent_just_before_its_deadline_delays_no_new_call() {
 async fn tracking_requested_after_its_deadline_delays_no_new_call() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
     let _clock = freeze_clock();
-    let guard = locks
-        .lock("leader", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("leader", TTL)).await;
     let lost = Box::pin(guard.lost());
     send_late_and_drop(&proxy, &locks, lost, TIME_WITH_CONNECT + MOMENT).await;
     assert_new_calls_are_not_delayed(&proxy, &locks).await;

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_runtime::OnDrop;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::quorum::{QuorumSet, url_through};
@@ -32,11 +32,7 @@ async fn recovered_server_counts_again_after_two_timeouts() {
     assert!(poll_once(parked.as_mut()).is_pending());
     advance(PATIENCE * 2 + Duration::from_millis(1)).await;
 
-    let guard = locks
-        .lock("leader", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("leader", TTL)).await;
     eventually("every server has the lock", PATIENCE, async || {
         quorum.count("lock:leader").await == 3
     })

@@ -4,7 +4,8 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use lock_runtime::{LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{LockError, LockManager, redis_lock};
+use tests::locks::hold;
 use tests::locks::{is_tracking, tracking_requests};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
@@ -62,11 +63,7 @@ async fn waiter_is_served_while_a_stream_is_not_polled() {
 #[tokio::test]
 async fn waiter_is_served_while_a_pinned_lost_is_not_polled() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks
-        .lock("leader", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("leader", TTL)).await;
     let mut lost = pin!(guard.lost());
     park_before_reply(&proxy, lost.as_mut()).await;
     proxy.release();
@@ -82,16 +79,8 @@ async fn waiter_is_served_while_a_pinned_lost_is_not_polled() {
 #[tokio::test]
 async fn tracking_is_requested_again_after_a_temporary_error() {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
-    let leader = locks
-        .lock("leader", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let leader = hold(locks.lock("leader", TTL)).await;
+    let guard = hold(locks.lock("order:1", TTL)).await;
     let loading = b"-LOADING Redis is loading the dataset in memory\r\n";
     proxy.next_where(is_tracking, Fault::ReplaceReply(loading.to_vec()));
     proxy.replies(Flow::Hold);
@@ -113,16 +102,8 @@ async fn tracking_is_requested_again_after_a_temporary_error() {
 #[tokio::test]
 async fn caller_continues_without_tracking_if_the_reply_is_late() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let leader = locks
-        .lock("leader", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let leader = hold(locks.lock("leader", TTL)).await;
+    let guard = hold(locks.lock("order:1", TTL)).await;
     let _clock = freeze_clock();
     let mut parked = pin!(leader.lost());
     park_before_reply(&proxy, parked.as_mut()).await;

@@ -95,10 +95,6 @@ impl Shop {
     }
 }
 
-async fn hold(request: LockRequest) -> LockGuard {
-    request.acquire(OnDrop::Release).await.unwrap()
-}
-
 /// A long turn would starve the clients that cannot queue, and would pass no waiter.
 #[tokio::test]
 async fn backlog_leaves_the_key_free_if_nobody_is_queued() {

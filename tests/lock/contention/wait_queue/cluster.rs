@@ -3,7 +3,7 @@
 use lock_runtime::{Key, OnDrop};
 use tests::clients::Connection;
 use tests::cluster::{ClusterSet, Proxies, slot_of};
-use tests::locks::{TWO_LINES, has_line_break};
+use tests::locks::{TWO_LINES, has_line_break, hold};
 use tests::proxy::Command;
 
 use super::*;
@@ -32,11 +32,7 @@ async fn waiter_claims_its_reservation_with_one_request() {
     let cluster = ClusterSet::start_small().await;
     let [(_holder_proxies, one), (proxies, other)] = two(&cluster).await;
     let node = cluster.owner_of(KEY).await;
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     let waiter = spawn_waiter(&other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.call::<i64>(&["LLEN", QUEUE]).await == 1
@@ -45,13 +41,7 @@ async fn waiter_claims_its_reservation_with_one_request() {
     // Make a round trip on the holder's connection with another key in the same slot, so that the
     // holder has received the notification about the waiter. Changing the lock itself would make
     // the waiter retry.
-    release(
-        one.lock(Key::verbatim(format!("{{{KEY}}}")), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    )
-    .await;
+    release(hold(one.lock(Key::verbatim(format!("{{{KEY}}}")), TTL)).await).await;
     sent(&proxies, QUEUE);
     release(held).await;
     let guard = waiter.await.unwrap().unwrap();
@@ -78,11 +68,7 @@ async fn reservation_message_from_another_node_is_ignored() {
         .iter()
         .find(|other| other.port() != node.port())
         .unwrap();
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     let waiter = spawn_waiter(&other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.call::<i64>(&["LLEN", QUEUE]).await == 1
@@ -216,11 +202,7 @@ async fn is_broadcast(
 ) -> bool {
     let [(_, one), (_, other)] = both;
     let node = cluster.owner_of(KEY).await;
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     let waiter = spawn_waiter(other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.exists(QUEUE).await
@@ -229,13 +211,7 @@ async fn is_broadcast(
     ready.await;
     // Make a round trip on the holder's connection, so that the holder has received the
     // notification that the other process is waiting.
-    release(
-        one.lock(Key::verbatim(format!("{{{KEY}}}")), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    )
-    .await;
+    release(hold(one.lock(Key::verbatim(format!("{{{KEY}}}")), TTL)).await).await;
     let before = forwarded_messages(node).await;
     release(held).await;
     let guard = waiter.await.unwrap().unwrap();
@@ -273,11 +249,7 @@ async fn key_with_a_line_break_is_handed_off_without_a_shard_channel() {
     let node = cluster.owner_of(KEY).await;
     // Both keys are in one slot, so their subscriptions would be sent in this order.
     for key in [TWO_LINES, "plain"].map(|name| format!("{{{KEY}}}:{name}")) {
-        let held = one
-            .lock(Key::verbatim(&*key), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let held = hold(one.lock(Key::verbatim(&*key), TTL)).await;
         let queue = format!("queue:{}", held.key());
         let (guard, ()) = tokio::join!(
             other
@@ -310,11 +282,7 @@ async fn shard_channel_message_makes_the_waiter_send_a_claim() {
     let cluster = ClusterSet::start_small().await;
     let [(_holder_proxies, one), (proxies, other)] = two(&cluster).await;
     let node = cluster.owner_of(KEY).await;
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     let waiter = spawn_waiter(&other);
     eventually("the waiter is queued", PATIENCE, async || {
         node.exists(QUEUE).await
@@ -356,11 +324,7 @@ async fn unsubscribe_message_after_slot_migration_is_not_mistaken_for_a_reply() 
         .iter()
         .find(|node| node.port() != here.port())
         .unwrap();
-    let held = one
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(one.lock("order:1", TTL)).await;
     let waiter = spawn_waiter(&other);
     let listens = proxies
         .for_node(here)
@@ -409,14 +373,7 @@ async fn waiter_does_not_subscribe_if_its_new_connection_reaches_a_different_nod
     let both = two(&cluster).await;
     let [_, (proxies, other)] = &both;
     let proxy = proxies.for_node(cluster.owner_of(KEY).await);
-    release(
-        other
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    )
-    .await;
+    release(hold(other.lock("order:1", TTL)).await).await;
     drop(proxy.take_commands());
     // Fake the node ID in every `CLUSTER` reply, not only the next one, because the library's
     // background thread also opens a connection.

@@ -25,10 +25,6 @@ async fn connect(url: &str) -> LockManager {
     patient().prefix("").connect(url).await.unwrap()
 }
 
-async fn hold(request: LockRequest) -> LockGuard {
-    request.acquire(OnDrop::Release).await.unwrap()
-}
-
 async fn jobs(server: &RedisServer) -> Vec<String> {
     server.call(&["LRANGE", JOBS, "0", "-1"]).await
 }

@@ -4,6 +4,7 @@
 use futures_util::future::join_all;
 use lock_runtime::{LockRequest, OnDrop};
 use tests::cluster::ClusterSet;
+use tests::locks::hold;
 use tests::stopwatch::Stopwatch;
 
 use super::*;
@@ -76,7 +77,7 @@ impl Scene<'_> {
     ///
     /// On a busy machine that release may begin another window, which reserves nothing either.
     async fn open_gap(&self, behind: Vec<LockRequest>) -> (Waiter, Vec<Waiter>) {
-        let held = request(&self.other).acquire(OnDrop::Release).await.unwrap();
+        let held = hold(request(&self.other)).await;
         let starter = self.waiter(request(&self.starter)).await;
         receive_notifications(&self.other).await;
         release(held).await;
@@ -248,7 +249,7 @@ async fn window_after_release_on_another_runtime(has_rival: bool) -> Duration {
         .enable_all()
         .build()
         .unwrap();
-    let held = request(others).acquire(OnDrop::Release).await.unwrap();
+    let held = hold(request(others)).await;
     let holder = runtime.spawn(request(ours).wait(TTL).acquire(OnDrop::Release));
     two.queued(1).await;
     two.receive_notifications(1).await;

@@ -22,10 +22,6 @@ fn reader(locks: &LockManager, key: &str) -> LockRequest {
     locks.lock(Key::verbatim(key), TTL).shared()
 }
 
-async fn hold(request: LockRequest) -> LockGuard {
-    request.acquire(OnDrop::Release).await.unwrap()
-}
-
 async fn is_busy(request: LockRequest) -> bool {
     request
         .acquire(OnDrop::Release)

@@ -1,6 +1,7 @@
 //! Releases that do not hand the lock on, although another process waits.
 
 use lock_runtime::{OnDrop, redis_lock};
+use tests::locks::hold;
 use tests::poll::poll_once;
 use tokio::sync::oneshot;
 
@@ -19,11 +20,7 @@ async fn waiter_gets_the_lock_if_the_holder_releases_before_learning_of_it() {
             .wait(TTL * 20)
             .acquire(OnDrop::Release)
     };
-    let held = two.locks[0]
-        .lock("order:1", TTL * 20)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(two.locks[0].lock("order:1", TTL * 20)).await;
     two.proxies[0].replies(Flow::Hold);
     let waiter = tokio::spawn(take(1));
     monitor

@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lock_runtime::OnDrop;
 use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, Value};
 use tests::history::Mode;
+use tests::locks::hold;
 use tests::managers::{patient_behind_a_proxy, patient_connection};
 use tests::random::Random;
 
@@ -347,15 +347,7 @@ impl Run {
 async fn queue_script() -> (RedisServer, String) {
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     server.call::<()>(&["SCRIPT", "FLUSH"]).await;
-    release(
-        locks
-            .lock("order:1", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap(),
-    )
-    .await;
+    release(hold(locks.lock("order:1", TTL).shared()).await).await;
     let upload = proxy.wait_for_where(|command| command.is("EVAL") && command.is_script_on(QUEUE));
     let script = upload.await.words().remove(1);
     (server, script)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
 use rustix::time::{ClockId, clock_gettime};
+use tests::locks::hold;
 use tests::poll::poll_once;
 use tests::process::one_at_a_time;
 
@@ -26,11 +27,7 @@ async fn burst_of_calls_without_wait_is_rejected_in_linear_time() {
     let locks = LockManager::builder()
         .response_timeout(TTL)
         .build_in_memory();
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     let mut head = pin!(
         locks
             .lock("order:1", TTL)

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::OnDrop;
+use tests::locks::hold;
 use tests::managers::{patient, patient_behind_a_proxy};
 
 use super::{about_locks, held_elsewhere_for, spawn_waiter, wait_until_asleep};
@@ -31,12 +31,7 @@ async fn each_renewal_by_the_holder_costs_a_waiter_at_most_two_commands() {
     const LEASE: Duration = Duration::from_secs(3);
     let (server, proxy, locks) = patient_behind_a_proxy().await;
     let elsewhere = patient().connect(&server.url()).await.unwrap();
-    let holder = elsewhere
-        .lock("order:1", LEASE)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let holder = hold(elsewhere.lock("order:1", LEASE).renew()).await;
     let waiter = spawn_waiter(&locks, Duration::from_secs(30));
     wait_until_asleep(&proxy, &locks).await;
     drop(proxy.take_commands());

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy};
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -23,12 +24,7 @@ async fn assert_fifo(locks: &LockManager) {
         let locks = locks.clone();
         let served = Arc::clone(&served);
         waiters.push(tokio::spawn(async move {
-            let guard = locks
-                .lock("order:1", TTL)
-                .wait(Duration::from_secs(20))
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL).wait(Duration::from_secs(20))).await;
             served.lock().unwrap().push(n);
             guard.release().await;
         }));
@@ -163,11 +159,7 @@ async fn expired_local_holder_does_not_block_waiters() {
     const LEASE: Duration = Duration::from_secs(3);
     let check = async |locks: &LockManager| {
         let requested = Instant::now();
-        let stuck = locks
-            .lock("order:1", LEASE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let stuck = hold(locks.lock("order:1", LEASE)).await;
         let (guard, granted) = spawn_waiter(locks, Duration::from_secs(20))
             .await
             .unwrap()
@@ -179,11 +171,7 @@ async fn expired_local_holder_does_not_block_waiters() {
         assert!(take(locks).await.unwrap_err().is_busy());
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
 
-        let stuck = locks
-            .lock("order:1", LEASE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let stuck = hold(locks.lock("order:1", LEASE)).await;
         tokio::time::sleep(LEASE + Duration::from_millis(50)).await;
         take(locks)
             .await

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop};
 use tests::PATIENCE;
+use tests::locks::hold;
 use tracing::{Dispatch, Event, Subscriber};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 
@@ -53,13 +54,7 @@ fn tracing_subscriber_that_locks_on_a_max_hold_event_does_not_deadlock() {
             runtime.block_on(async {
                 let most = Duration::from_millis(700);
                 let ttl = Duration::from_millis(300);
-                let hung = locks
-                    .lock("order:1", ttl)
-                    .renew()
-                    .max_hold(most)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
+                let hung = hold(locks.lock("order:1", ttl).renew().max_hold(most)).await;
                 let guard = spawn_waiter(&locks, Duration::from_secs(10))
                     .await
                     .unwrap()

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use lock_runtime::{Key, LockError, LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::monitor::Monitor;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -226,12 +227,7 @@ async fn several_unpolled_waiters_block_nobody() {
 async fn overtaken_first_waiter_keeps_its_queue_position() {
     let locks = LockManager::in_memory();
     let kept = Duration::from_secs(2);
-    let held = locks
-        .lock("order:1", TTL)
-        .hold_at_least(kept)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("order:1", TTL).hold_at_least(kept)).await;
     held.release().await;
     let began = tokio::time::Instant::now();
     let mut parked = head(&locks);
@@ -271,12 +267,8 @@ async fn overtaken_first_waiter_keeps_its_queue_position() {
 async fn unpolled_first_waiter_does_not_delay_the_next() {
     let locks = LockManager::in_memory();
     let kept = Duration::from_secs(20);
-    locks
-        .lock("order:1", TTL)
-        .hold_at_least(kept)
-        .acquire(OnDrop::Release)
+    hold(locks.lock("order:1", TTL).hold_at_least(kept))
         .await
-        .unwrap()
         .release()
         .await;
     let began = tokio::time::Instant::now();
@@ -302,23 +294,13 @@ async fn unpolled_multi_key_caller_blocks_no_key() {
     let locks = LockManager::in_memory();
     let both = || locks.lock_all(["order:1", "order:2"], TTL).wait(WAIT);
     let one = |key: &str| locks.lock(Key::verbatim(key), TTL).wait(WAIT);
-    let held = one("order:2").acquire(OnDrop::Release).await.unwrap();
+    let held = hold(one("order:2")).await;
     let mut parked: Head = Box::pin(both().acquire(OnDrop::Release));
     assert!(poll(&mut parked).is_pending());
     let began = tokio::time::Instant::now();
-    one("order:1")
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(one("order:1")).await.release().await;
     held.release().await;
-    one("order:2")
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(one("order:2")).await.release().await;
     assert!(
         began.elapsed() <= RESPONSE_TIMEOUT * 3,
         "{:?}",
@@ -351,7 +333,7 @@ async fn multi_key_waiter_lets_the_holder_of_one_key_acquire_the_other() {
     let locks = LockManager::in_memory();
     let one = |key: &str| locks.lock(Key::verbatim(key), TTL).wait(WAIT);
     for held in [one("order:2"), one("order:2").shared()] {
-        let held = held.acquire(OnDrop::Release).await.unwrap();
+        let held = hold(held).await;
         let both = tokio::spawn(
             locks
                 .lock_all(["order:1", "order:2"], TTL)
@@ -361,12 +343,7 @@ async fn multi_key_waiter_lets_the_holder_of_one_key_acquire_the_other() {
         tokio::task::yield_now().await;
         for _ in 0..5 {
             let began = tokio::time::Instant::now();
-            one("order:1")
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
-                .release()
-                .await;
+            hold(one("order:1")).await.release().await;
             assert!(
                 began.elapsed() <= RESPONSE_TIMEOUT * 2,
                 "{:?}",
@@ -388,12 +365,7 @@ async fn multi_key_waiter_lets_the_holder_of_one_key_acquire_the_other() {
 #[tokio::test(start_paused = true)]
 async fn multi_key_waiters_do_not_block_each_other() {
     let locks = LockManager::in_memory();
-    let held = locks
-        .lock("order:2", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("order:2", TTL).shared()).await;
     let both = |wait| {
         tokio::spawn(
             locks
@@ -432,7 +404,7 @@ async fn multi_key_waiters_do_not_block_each_other() {
 async fn multi_key_waiter_acquires_constantly_used_keys() {
     let locks = LockManager::in_memory();
     let mut users = tokio::task::JoinSet::new();
-    for (key, hold) in [
+    for (key, held_ms) in [
         ("order:1", 71),
         ("order:1", 71),
         ("order:2", 97),
@@ -441,13 +413,8 @@ async fn multi_key_waiter_acquires_constantly_used_keys() {
         let locks = locks.clone();
         users.spawn(async move {
             loop {
-                let guard = locks
-                    .lock(key, TTL)
-                    .wait(TTL * 100)
-                    .acquire(OnDrop::Release)
-                    .await
-                    .unwrap();
-                tokio::time::sleep(Duration::from_millis(hold)).await;
+                let guard = hold(locks.lock(key, TTL).wait(TTL * 100)).await;
+                tokio::time::sleep(Duration::from_millis(held_ms)).await;
                 guard.release().await;
             }
         });
@@ -469,16 +436,8 @@ async fn multi_key_waiter_acquires_constantly_used_keys() {
 async fn unpolled_waiter_behind_an_expired_lock_blocks_nobody() {
     let locks = LockManager::in_memory();
     let lease = Duration::from_secs(1);
-    let _expired = locks
-        .lock("order:1", lease)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
-    let held = locks
-        .lock("order:2", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _expired = hold(locks.lock("order:1", lease)).await;
+    let held = hold(locks.lock("order:2", TTL)).await;
     let mut parked: Head = Box::pin(
         locks
             .lock_all(["order:1", "order:2"], TTL)

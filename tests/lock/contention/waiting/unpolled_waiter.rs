@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::poll::poll_once;
 
 use super::TTL;
@@ -16,11 +17,7 @@ async fn unpolled_waiter_is_overtaken_after_the_response_timeout() {
         let locks = LockManager::builder()
             .response_timeout(timeout)
             .build_in_memory();
-        let guard = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", TTL)).await;
         let mut idle = pin!(
             locks
                 .lock("order:1", TTL)

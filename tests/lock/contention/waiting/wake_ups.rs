@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault, Proxy};
@@ -134,12 +135,7 @@ async fn overtaken_waiter_watches_the_new_holder() {
     let _ = tests::clock::timeout(a_while, late.as_mut()).await;
     first.release().await;
     // This call overtakes the unpolled waiter after the response timeout.
-    let _second = locks
-        .lock("order:1", TTL)
-        .wait(TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let _second = hold(locks.lock("order:1", TTL).wait(TTL)).await;
     tests::clock::sleep(a_while).await;
     assert!(poll_once(late.as_mut()).is_pending());
     server.del("lock:order:1").await;

@@ -4,6 +4,7 @@ use std::future::pending;
 
 use lock_runtime::{LockErrorKind, LockManager, OnDrop, OnLost};
 use tests::events::{Event, Recorder};
+use tests::locks::hold;
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -355,11 +356,7 @@ async fn waiter_and_body_that_a_protected_handler_drops_are_both_logged() {
     locked!(first, ttl = TTL);
     locked!(second, ttl = TTL, wait = TTL);
     let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
-    let held = locks
-        .lock("second", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("second", TTL)).await;
     let handler = async {
         timeout(SECOND, first(hang())).await.unwrap_err();
         timeout(SECOND, second(hang())).await.unwrap_err();

@@ -1,6 +1,7 @@
 //! Every key of a lock counts in Redis, whether it is the first, a middle or the last one.
 
 use lock_runtime::{Key, LockErrorKind, LockRequest, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::locks::{TTL, expect_busy, lock_exclusive, two_processes, without_long_timers};
 use tests::monitor::{Executed, Monitor};
 use tests::process::ran_in_separate_process;
@@ -55,10 +56,7 @@ async fn holder_is_notified_of_the_loss_of_any_key_and_releases_the_others() {
         for key in KEYS {
             let (server, locks, _) = two_processes().await;
             server.load_scripts().await;
-            let guard = mode(locks.lock_all(KEYS, TTL))
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(mode(locks.lock_all(KEYS, TTL))).await;
             let monitor = Monitor::attach(&server);
             let reads_last_key = |command: &Executed| {
                 (command.is("GET") || command.is("ZSCORE")) && command.args[1] == "lock:c"
@@ -84,11 +82,7 @@ async fn release_logs_the_next_holder_of_any_key() {
     let (server, locks, _) = two_processes().await;
     for key in KEYS {
         let names = KEYS.map(|name| format!("{key}:{name}"));
-        let guard = locks
-            .lock_all(names.iter().map(Key::verbatim), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock_all(names.iter().map(Key::verbatim), TTL)).await;
         let events = events.for_key(guard.key());
         server.set(&format!("lock:{key}:{key}"), "next").await;
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
@@ -102,12 +96,7 @@ async fn release_logs_the_next_holder_of_any_key() {
 async fn reader_does_not_overtake_the_waiting_writer_of_any_key() {
     for key in KEYS {
         let (server, locks, other_process) = two_processes().await;
-        let reader = other_process
-            .lock(key, TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let reader = hold(other_process.lock(key, TTL).shared()).await;
         let writer = tokio::spawn(
             other_process
                 .lock(key, TTL)

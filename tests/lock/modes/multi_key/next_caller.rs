@@ -9,6 +9,7 @@ use lock_runtime::{
     LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, OnDrop, ReleaseOutcome,
 };
 use tests::cluster::{ClusterSet, slot_of};
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, patient};
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault, Proxy};
@@ -99,7 +100,7 @@ async fn next_request_is_sent_before_the_reply_to_the_release() {
         for keys in [&[PRODUCT][..], &[NEXT_ORDER, PRODUCT]] {
             println!("{name}, {keys:?}");
             let (proxy, locks) = connect(&server).await;
-            let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+            let holder = hold(cart(&locks)).await;
             let request = locks.lock_all(keys.iter().copied(), LONG * 2).wait(LONG);
             let next = tokio::spawn(start(mode(request).acquire(OnDrop::Release)));
             proxy.next_where(release_of(&holder), Fault::HoldReply);
@@ -141,7 +142,7 @@ async fn faulty_or_cancelled_release_rejects_no_local_caller() {
             for is_cancelled in [false, true] {
                 println!("{name}, {fault:?}, cancelled: {is_cancelled}");
                 let (proxy, locks) = connect(&server).await;
-                let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+                let holder = hold(cart(&locks)).await;
                 let next = start(mode(next_cart(&locks)).acquire(OnDrop::Release));
                 let is_release = release_of(&holder);
                 proxy.next_where(is_release.clone(), fault.clone());
@@ -163,7 +164,7 @@ async fn faulty_or_cancelled_release_rejects_no_local_caller() {
 /// holds the release and the commands that match `is_held`, and then gets the lock.
 async fn assert_next_caller_outlasts_timeout(is_held: fn(&Command) -> bool) {
     let (server, proxy, locks) = behind_a_proxy().await;
-    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+    let holder = hold(cart(&locks)).await;
     let next = tokio::spawn(start(
         next_cart(&locks)
             .wait(PATIENCE * 6)
@@ -207,7 +208,7 @@ async fn writer_follows_the_faulty_release_of_shared_keys() {
         for fault in faults() {
             println!("{name}, {fault:?}");
             let (proxy, locks) = connect(&server).await;
-            let holder = mode(cart(&locks)).acquire(OnDrop::Release).await.unwrap();
+            let holder = hold(mode(cart(&locks))).await;
             let next = start(next_cart(&locks).acquire(OnDrop::Release));
             let is_release = release_of(&holder);
             proxy.next_where(is_release.clone(), fault);
@@ -226,7 +227,7 @@ async fn request_that_overtakes_the_release_waits_for_it() {
     for (name, mode) in MODES {
         println!("{name}");
         let (proxy, locks) = connect(&server).await;
-        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+        let holder = hold(cart(&locks)).await;
         let token = holder.token().to_owned();
         let next = tokio::spawn(start(mode(next_cart(&locks)).acquire(OnDrop::Release)));
         let is_release = release_of(&holder);
@@ -262,7 +263,7 @@ async fn multi_key_caller_waits_for_the_release_of_any_of_its_keys() {
         ["{shop}:a", "{shop}:b"],
     ] {
         let (proxy, locks) = connect(&server).await;
-        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+        let holder = hold(cart(&locks)).await;
         let next = start(
             locks
                 .lock(PRODUCT, LONG)
@@ -288,7 +289,7 @@ async fn redirected_release_rejects_no_local_caller() {
     for (name, mode) in MODES {
         println!("{name}");
         let locks = builder().connect(&cluster.url()).await.unwrap();
-        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+        let holder = hold(cart(&locks)).await;
         let from = cluster.owner_of_slot(slot).await;
         let to = cluster
             .running()
@@ -310,7 +311,7 @@ async fn shutdown_waits_for_the_release() {
     let server = start_server().await;
     for is_cancelled in [false, true] {
         let (proxy, locks) = connect(&server).await;
-        let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+        let holder = hold(cart(&locks)).await;
         let next = start(next_cart(&locks).acquire(OnDrop::Release));
         let is_release = release_of(&holder);
         proxy.every_where(is_release.clone(), Fault::HoldRequest);
@@ -345,11 +346,7 @@ async fn assert_request_follows_reply(proxy: &Proxy, locks: &LockManager, holder
 async fn next_request_follows_the_reply_if_the_keys_are_retained() {
     let server = start_server().await;
     let (proxy, locks) = connect(&server).await;
-    let holder = cart(&locks)
-        .hold_at_least(LONG)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let holder = hold(cart(&locks).hold_at_least(LONG)).await;
     assert_request_follows_reply(&proxy, &locks, holder).await;
 }
 
@@ -360,7 +357,7 @@ async fn next_request_follows_the_reply_if_a_request_is_in_doubt() {
     let server = start_server().await;
     let (proxy, locks) = connect(&server).await;
     proxy.next_where(Command::is_about_a_lock, Fault::CutRequest);
-    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+    let holder = hold(cart(&locks)).await;
     assert_request_follows_reply(&proxy, &locks, holder).await;
 }
 
@@ -370,7 +367,7 @@ async fn next_request_follows_the_reply_with_replica_acknowledgement() {
     let proxy = Proxy::start(server.port());
     proxy.every("WAIT", Fault::Reply(b":1\r\n".to_vec()));
     let locks = builder().replicas(1).connect(&proxy.url()).await.unwrap();
-    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+    let holder = hold(cart(&locks)).await;
     assert_request_follows_reply(&proxy, &locks, holder).await;
 }
 
@@ -379,7 +376,7 @@ async fn next_request_follows_the_reply_on_a_quorum() {
     let quorum = QuorumSet::start(3).await;
     let proxies = quorum.proxies();
     let locks = builder().connect(&url_through(&proxies)).await.unwrap();
-    let holder = cart(&locks).acquire(OnDrop::Release).await.unwrap();
+    let holder = hold(cart(&locks)).await;
     assert_request_follows_reply(&proxies[0], &locks, holder).await;
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use lock_runtime::{
     Key, LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock,
 };
+use tests::locks::hold;
 use tests::server::RedisServer;
 
 use super::{OverlapCheck, TTL, both, inner, outer};
@@ -140,13 +141,7 @@ async fn nested_locks_on_different_keys_are_both_released() {
     nested(&memory, 1, None).await.unwrap();
     for key in ["order:1", "stock:1"] {
         assert_eq!(
-            memory
-                .lock(key, TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
-                .release()
-                .await,
+            hold(memory.lock(key, TTL)).await.release().await,
             ReleaseOutcome::Released
         );
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use tests::locks::hold;
 use tests::poll::poll_once;
 use tests::{PATIENCE, eventually};
 use tokio::sync::oneshot;
@@ -66,11 +67,7 @@ async fn release_waits_for_the_last_nested_call() {
         );
         end.send(()).unwrap();
         call.await.unwrap().await.unwrap().unwrap();
-        let next = locks
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(locks.lock("order:1", TTL)).await;
         assert_eq!(next.release().await, ReleaseOutcome::Released);
 
         // If the outer call is dropped, the remaining nested call releases the lock.
@@ -80,12 +77,7 @@ async fn release_waits_for_the_last_nested_call() {
         assert_still_pending(&mut call, spawned).await;
         drop(call);
         end.send(()).ok();
-        let next = locks
-            .lock("order:1", TTL)
-            .wait(PATIENCE)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let next = hold(locks.lock("order:1", TTL).wait(PATIENCE)).await;
         assert_eq!(next.release().await, ReleaseOutcome::Released);
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, LockRequest, OnDrop};
 use tests::locks::behind_a_proxy;
+use tests::locks::hold;
 use tests::proxy::Fault;
 use tests::server::RedisServer;
 use tests::{PATIENCE, eventually};
@@ -54,12 +55,7 @@ async fn assert_keys_are_retained(
     is_awaited: bool,
 ) {
     let (server, proxy, locks, other_process) = behind_a_proxy().await;
-    let guard = kind
-        .request(&locks)
-        .hold_at_least(LONG)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(kind.request(&locks).hold_at_least(LONG)).await;
     let keys: Vec<_> = guard.keys().map(str::to_owned).collect();
     let token = guard.token().to_owned();
     let waiting = match waiter {

@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::{Key, LockError, LockManager, OnDrop};
+use lock_runtime::{Key, LockError, LockManager};
 use tests::clock::timeout;
-use tests::locks::{TTL, backends};
+use tests::locks::{TTL, backends, hold};
 use tests::managers::{patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
 use tests::proxy::Command;
@@ -60,11 +60,7 @@ async fn queued_duplicate_learns_of_a_short_retention() {
         let is_queued = async || server.call::<i64>(&["LLEN", "queue:{lock:a}"]).await == count;
         eventually("the process is queued", PATIENCE, is_queued).await;
     };
-    let guard = holder
-        .lock("a", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(holder.lock("a", TTL)).await;
     let (report, ended) = oneshot::channel();
     let work = tokio::spawn(once(&first).run(async {
         report.send(std::time::Instant::now()).unwrap();

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{Key, LockManager, OnDrop};
+use tests::locks::hold;
 use tests::managers::behind_a_proxy;
 use tests::poll::poll_once;
 use tests::proxy::{Flow, Proxy};
@@ -66,12 +67,8 @@ async fn connection_is_not_replaced_if_the_runtime_blocks_after_a_cancelled_call
     lock_and_release(&locks).await;
     // Opens the background thread's connection.
     drop_outside_runtime(acquire_order(&locks).await.unwrap()).await;
-    locks
-        .lock("order:1", TTL)
-        .wait(PATIENCE)
-        .acquire(OnDrop::Release)
+    hold(locks.lock("order:1", TTL).wait(PATIENCE))
         .await
-        .unwrap()
         .release()
         .await;
     let before = proxy.accepted();

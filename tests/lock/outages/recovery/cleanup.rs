@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{Key, LockManager, OnDrop, ReleaseOutcome, redis};
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, patient, patient_connection};
 use tests::monitor::Monitor;
 use tests::poll::poll_once;
@@ -37,12 +38,7 @@ async fn assert_cleanup_finishes(locks: &LockManager, what: &str) {
 async fn cleanup_stops_if_readers_hold_the_key() {
     let (_server, proxy, locks) = behind_a_proxy().await;
     let readers = patient().connect(&proxy.url()).await.unwrap();
-    let reader = readers
-        .lock("order:1", TTL)
-        .shared()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let reader = hold(readers.lock("order:1", TTL).shared()).await;
     drop(proxy.take_commands());
     proxy.next("SET", Fault::DelayReply(Duration::from_millis(50)));
     cancel_after_sending(&proxy, locks.lock("order:1", TTL)).await;

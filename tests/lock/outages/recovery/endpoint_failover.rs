@@ -8,6 +8,7 @@ use lock_runtime::{
     Key, LockError, LockErrorKind, LockManager, LockManagerBuilder, OnDrop, ReleaseOutcome,
     StoreErrorKind, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::monitor::Monitor;
 use tests::proxy::{Fault, Proxy};
@@ -164,13 +165,7 @@ async fn renewal_continues_on_the_new_primary() {
     let endpoint = Endpoint::start().await;
     // The ttl is long because the failover can take several seconds on a busy machine.
     let ttl = Duration::from_secs(12);
-    let guard = endpoint
-        .locks
-        .lock("order:1", ttl)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(endpoint.locks.lock("order:1", ttl).renew()).await;
     endpoint
         .name
         .wait_for_where(|command| command.is_script_on(KEY))
@@ -207,12 +202,8 @@ async fn waiter_acquires_the_lock_when_the_new_primary_deletes_the_key() {
     endpoint.name.wait_for_where(is_tracking).await;
     endpoint.fail_over().await;
     // Another call detects the failover, while the waiter still sleeps on the old connection.
-    endpoint
-        .locks
-        .lock("order:2", TTL)
-        .acquire(OnDrop::Release)
+    hold(endpoint.locks.lock("order:2", TTL))
         .await
-        .unwrap()
         .release()
         .await;
     endpoint.new.del(KEY).await;
@@ -247,13 +238,7 @@ async fn waiter_on_old_primary_ignores_a_withdrawn_handoff() {
     .await;
     // Make a round trip on the holder's connection, so that the holder has received the
     // notification about the waiter.
-    holder
-        .lock("order:2", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(holder.lock("order:2", TTL)).await.release().await;
     endpoint.fail_over().await;
     assert_eq!(held.release().await, ReleaseOutcome::Released);
     let guard = waiter.await.unwrap().unwrap();
@@ -397,13 +382,7 @@ async fn request_resent_to_new_primary_is_granted() {
         .response_timeout(Duration::from_secs(9));
     let locks = builder.connect(&proxy.url()).await.unwrap();
     assert_eq!(
-        locks
-            .lock("warm", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await,
+        hold(locks.lock("warm", TTL)).await.release().await,
         ReleaseOutcome::Released
     );
     proxy.next("SET", Fault::HoldRequest);

@@ -14,6 +14,7 @@ use super::{TTL, drop_outside_runtime};
 /// (guarantee 9).
 mod stalled_handshake {
     use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -56,16 +57,8 @@ mod stalled_handshake {
     async fn dropped_guards_are_released_after_a_stalled_handshake() {
         let (server, proxy, locks) = behind_a_proxy().await;
         let guards = [
-            locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
-            locks
-                .lock("order:2", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
+            hold(locks.lock("order:1", TTL)).await,
+            hold(locks.lock("order:2", TTL)).await,
         ];
         drop(proxy.take_commands());
         proxy.every("SCRIPT", Fault::SwallowRequest);
@@ -87,12 +80,7 @@ mod stalled_handshake {
         let (server, proxy, locks) = behind_a_proxy().await;
         proxy.every("SCRIPT", Fault::SwallowRequest);
         drop(proxy.take_commands());
-        let guard = locks
-            .lock("order:1", Duration::from_secs(6))
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", Duration::from_secs(6)).renew()).await;
         proxy.wait_for("SCRIPT").await;
         proxy.clear_faults();
         proxy

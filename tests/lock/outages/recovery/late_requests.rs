@@ -61,7 +61,7 @@ mod resending_connection {
 
 /// An extension times out, and arrives after the release while the key is retained.
 mod late_extension {
-    use lock_runtime::OnDrop;
+    use tests::locks::hold;
 
     use super::*;
 
@@ -69,12 +69,12 @@ mod late_extension {
     #[tokio::test]
     async fn late_extension_does_not_prolong_retention() {
         let (server, proxy, locks) = behind_a_proxy().await;
-        let guard = locks
-            .lock("order:1", Duration::from_secs(30))
-            .hold_at_least(Duration::from_secs(20))
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(
+            locks
+                .lock("order:1", Duration::from_secs(30))
+                .hold_at_least(Duration::from_secs(20)),
+        )
+        .await;
         let extends = |command: &Command| {
             command.is_script_on(KEY) && command.words().iter().any(|word| word == "600000")
         };

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockManager, OnDrop};
+use tests::locks::hold;
 use tests::managers::{behind_a_proxy, patient, patient_behind_a_proxy};
 use tests::poll::poll_once;
 use tests::proxy::{Fault, Proxy};
@@ -80,13 +81,7 @@ async fn waiter_joins_the_queue_once_subscribe_is_accepted() {
 /// Acquires and releases an unrelated lock. Redis replies in order, so all earlier requests on
 /// the manager's connection have then received their replies.
 async fn round_trip(locks: &LockManager) {
-    locks
-        .lock("order:2", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap()
-        .release()
-        .await;
+    hold(locks.lock("order:2", TTL)).await.release().await;
 }
 
 /// A holder detects that its key was deleted, even if Redis rejected the first `CLIENT

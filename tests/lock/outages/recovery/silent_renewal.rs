@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::RedisServer;
@@ -32,7 +33,7 @@ impl Holder {
         let builder = LockManager::builder().response_timeout(Duration::from_millis(1_500));
         let locks = builder.connect_lazy(&proxy.url()).unwrap();
         let request = locks.lock("held", TTL).wait(PATIENCE).renew();
-        let guard = request.acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(request).await;
         let mut holder = Self {
             server,
             proxy,

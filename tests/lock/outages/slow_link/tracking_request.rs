@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockGuard, OnDrop};
+use tests::locks::hold;
 use tests::locks::{freeze_clock, is_tracking, tracking_requests};
 use tests::managers::patient_behind_a_proxy;
 use tests::poll::poll_once;
@@ -26,11 +27,7 @@ async fn check_once(guard: &LockGuard, proxy: &Proxy) {
 /// gets `reply` after `delay`.
 async fn requests_after(reply: &str, delay: Duration) -> usize {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     let _clock = freeze_clock();
     let reply = format!("{reply}\r\n").into_bytes();
     proxy.next_where(is_tracking, Fault::ReplaceReply(reply));
@@ -108,11 +105,7 @@ async fn error_disables_tracking_even_if_the_waiter_has_continued_without_the_qu
 #[tokio::test]
 async fn request_is_written_even_if_its_caller_then_blocks_the_thread() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert!(poll_once(pin!(guard.lost())).is_pending());
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -127,11 +120,7 @@ async fn request_is_written_even_if_its_caller_then_blocks_the_thread() {
 #[tokio::test]
 async fn request_without_a_reply_does_not_keep_its_connection_open() {
     let (_server, proxy, locks) = patient_behind_a_proxy().await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     proxy.next_where(is_tracking, Fault::SwallowRequest);
     assert!(poll_once(pin!(guard.lost())).is_pending());
     proxy.wait_for_where(is_tracking).await;

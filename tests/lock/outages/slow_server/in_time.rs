@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use lock_runtime::redis::aio::MultiplexedConnection;
 use lock_runtime::redis::{self, AsyncConnectionConfig};
 use lock_runtime::{Key, LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Flow, Proxy};
 use tests::server::RedisServer;
@@ -104,13 +105,7 @@ async fn release_during_a_write_pause_is_reported_as_released() {
     let mut guards = Vec::new();
     for n in 0..8 {
         let locks = connect(&server.url()).await;
-        guards.push(
-            locks
-                .lock(Key::verbatim(format!("n:{n}")), TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap(),
-        );
+        guards.push(hold(locks.lock(Key::verbatim(format!("n:{n}")), TTL)).await);
     }
     let pause = (TIMEOUT / 2).as_millis().to_string();
     server
@@ -127,11 +122,7 @@ async fn release_during_a_write_pause_is_reported_as_released() {
 #[tokio::test]
 async fn reply_on_a_replaced_connection_confirms_the_release() {
     let (_server, proxy, locks, _) = start().await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     proxy.next("EVALSHA", Fault::HoldReply);
     proxy.next("EVALSHA", Fault::DelayRequest(TIMEOUT / 6));
     let deliver_first_reply = async {

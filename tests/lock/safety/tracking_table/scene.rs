@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::pin::pin;
 
-use lock_runtime::{Key, LockGuard, LockManager, LockRequest, OnDrop};
+use lock_runtime::{Key, LockGuard, LockManager, LockRequest};
 use tests::cluster::ClusterSet;
-use tests::locks::{TTL, lock_exclusive, lock_shared};
+use tests::locks::{TTL, hold, lock_exclusive, lock_shared};
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::quorum::QuorumSet;
@@ -235,7 +235,7 @@ impl Scene<'_> {
     }
 
     pub(super) async fn hold(&self) -> LockGuard {
-        let guard = self.request().acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(self.request()).await;
         let guard = self.stored(guard).await;
         if self.deployment.is_quorum() {
             // A release waits for the slowest server's reply, which a blocked runtime cannot read.

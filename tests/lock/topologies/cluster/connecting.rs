@@ -3,6 +3,7 @@
 use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use tests::cluster::{ClusterSet, start_single};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -66,7 +67,7 @@ async fn connection_manager_locks_before_and_after_a_switch_to_cluster_mode() {
             locks.lock("a", TTL).shared(),
             locks.lock_all(["{shop}:a", "{shop}:b"], TTL),
         ] {
-            let guard = request.acquire(OnDrop::Release).await.unwrap();
+            let guard = hold(request).await;
             assert!(server.exists(guard.key()).await);
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         }

@@ -8,6 +8,7 @@ use lock_runtime::{
 };
 use tests::cluster::{ClusterSet, key_in};
 use tests::history::History;
+use tests::locks::hold;
 use tests::process::one_at_a_time;
 use tests::{PATIENCE, eventually};
 
@@ -94,11 +95,7 @@ async fn unreplicated_grant_is_lost_in_a_node_crash() {
     replica.pause();
     dead.call::<()>(&["CLIENT", "KILL", "TYPE", "replica"])
         .await;
-    let first = unacknowledged
-        .lock(Key::verbatim(&key), TTL * 2)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let first = hold(unacknowledged.lock(Key::verbatim(&key), TTL * 2)).await;
     let inside = enter(&first);
     let error = acknowledged
         .lock(Key::verbatim(&other), TTL * 2)
@@ -133,11 +130,7 @@ async fn release_is_replayed_on_the_promoted_replica() {
     let dead = &cluster.nodes()[0];
     let replica = cluster.replica_of(dead);
     // The ttl is far longer than the test waits, so the key cannot simply expire.
-    let guard = locks
-        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL * 100)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL * 100)).await;
     let key = guard.key().to_owned();
     let replica_has_key = async || replica.call::<usize>(&["DBSIZE"]).await == 1;
     eventually("the replica has the key", PATIENCE, replica_has_key).await;
@@ -164,11 +157,7 @@ async fn release_replay_retries_until_the_primary_accepts_writes() {
     let locks = connect_patient(&cluster).await;
     let dead = &cluster.nodes()[0];
     let replica = cluster.replica_of(dead);
-    let guard = locks
-        .lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL * 100)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock(Key::verbatim(key_in("a:", &(0..=5_000))), TTL * 100)).await;
     let replica_has_key = async || replica.call::<usize>(&["DBSIZE"]).await == 1;
     eventually("the replica has the key", PATIENCE, replica_has_key).await;
     replica.config_set("min-replicas-to-write", "1").await;
@@ -211,12 +200,12 @@ async fn node_crash_affects_only_its_slots_until_promotion() {
     let dead = &cluster.nodes()[0];
     let on_dead_node = key_in("a:", &(0..=5_000));
     let on_live_node = key_in("b:", &(11_000..=16_000));
-    let renewed = patient
-        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let renewed = hold(
+        patient
+            .lock(Key::verbatim(key_in("r:", &(0..=5_000))), TTL)
+            .renew(),
+    )
+    .await;
     eventually("the replica has the key", PATIENCE, async || {
         cluster.replica_of(dead).call::<usize>(&["DBSIZE"]).await == 1
     })

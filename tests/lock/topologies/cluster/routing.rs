@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{Key, KeyFault, LockErrorKind, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, slot_of};
+use tests::locks::hold;
 use tests::monitor::Monitor;
 use tests::proxy::Fault;
 use tests::{PATIENCE, eventually};
@@ -18,11 +19,7 @@ async fn keys_are_routed_to_their_slot_owner() {
     let locks = connect_patient(&cluster).await;
     let monitors: Vec<_> = cluster.nodes().iter().map(Monitor::attach).collect();
     for n in 0..60 {
-        let guard = locks
-            .lock(Key::verbatim(format!("order:{n}")), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock(Key::verbatim(format!("order:{n}")), TTL)).await;
         let owner = cluster.owner_of(guard.key()).await;
         assert_eq!(owner.get(guard.key()).await.as_deref(), Some(guard.token()));
         assert_eq!(guard.release().await, ReleaseOutcome::Released);
@@ -71,11 +68,7 @@ async fn cross_slot_multi_key_call_is_rejected() {
     for monitor in &monitors {
         assert_eq!(monitor.wire().await.len(), 0, "nothing was sent");
     }
-    let guard = locks
-        .lock_all(["{shop:7}:stock:a", "{shop:7}:stock:b"], TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock_all(["{shop:7}:stock:a", "{shop:7}:stock:b"], TTL)).await;
     assert_eq!(cluster.keys("lock:*").await.len(), 2);
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }

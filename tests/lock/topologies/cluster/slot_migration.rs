@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use lock_runtime::{Key, OnDrop, ReleaseOutcome};
 use tests::cluster::{ClusterSet, key_in, slot_of};
 use tests::history::History;
+use tests::locks::hold;
 use tests::{PATIENCE, eventually};
 
 use super::{TTL, connect_patient, keys_in, processes, spawn_workers};
@@ -58,12 +59,7 @@ async fn locks_work_in_a_migrating_slot() {
     let locks = &processes[0];
     let from = &cluster.nodes()[0];
     let to = &cluster.nodes()[1];
-    let held = locks
-        .lock("{half}:held", TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("{half}:held", TTL).renew()).await;
     let slot = slot_of(held.key());
     let (from, to) = if cluster.owner_of_slot(slot).await.port() == from.port() {
         (from, to)
@@ -129,13 +125,13 @@ async fn lease_is_renewed_in_a_migrating_slot() {
     let from = &cluster.nodes()[0];
     let to = &cluster.nodes()[1];
     let ttl = Duration::from_secs(9);
-    let held = connect_patient(&cluster)
-        .await
-        .lock(Key::verbatim(key_in("r:", &(0..=5_000))), ttl)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(
+        connect_patient(&cluster)
+            .await
+            .lock(Key::verbatim(key_in("r:", &(0..=5_000))), ttl)
+            .renew(),
+    )
+    .await;
     cluster.begin_move(slot_of(held.key()), from, to).await;
     cluster.move_keys(slot_of(held.key()), from, to).await;
     // Only a renewal sent from now on can move the deadline past this time.
@@ -158,12 +154,7 @@ async fn scripts_are_uploaded_to_the_importing_node_if_eval_is_denied() {
     }
     let ttl = Duration::from_secs(9);
     let locks = connect_patient(&cluster).await;
-    let held = locks
-        .lock("{half}:held", ttl)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let held = hold(locks.lock("{half}:held", ttl).renew()).await;
     let (slot, from) = (slot_of(held.key()), cluster.owner_of(held.key()).await);
     let to = cluster
         .nodes()
@@ -180,7 +171,7 @@ async fn scripts_are_uploaded_to_the_importing_node_if_eval_is_denied() {
     .await;
 
     let reader = locks.lock("{half}:read", TTL).shared();
-    let reader = reader.acquire(OnDrop::Release).await.unwrap();
+    let reader = hold(reader).await;
     to.script_flush().await;
     reader.extend(TTL * 2).await.unwrap();
     for guard in [held, reader] {

@@ -3,8 +3,9 @@
 
 use std::time::Instant;
 
-use lock_runtime::{Key, LockGuard, LockManager, OnDrop, ReleaseOutcome};
+use lock_runtime::{Key, LockGuard, LockManager, ReleaseOutcome};
 use tests::cluster::{ClusterSet, Proxies, key_in, slot_of};
+use tests::locks::hold;
 use tests::monitor::Monitor;
 use tests::proxy::Proxy;
 use tests::server::RedisServer;
@@ -24,12 +25,12 @@ struct SleepingWaiter {
 impl SleepingWaiter {
     async fn start(cluster: ClusterSet) -> Self {
         let proxies = cluster.proxies();
-        let guard = connect_patient(&cluster)
-            .await
-            .lock(Key::verbatim(key_in("w:", &(0..=5_000))), TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(
+            connect_patient(&cluster)
+                .await
+                .lock(Key::verbatim(key_in("w:", &(0..=5_000))), TTL),
+        )
+        .await;
         let builder = LockManager::builder()
             .response_timeout(PATIENCE * 2)
             .connect_timeout(PATIENCE);
@@ -39,14 +40,8 @@ impl SleepingWaiter {
             .await
             .unwrap();
         let key = guard.key().trim_start_matches("lock:").to_owned();
-        let waiting = async move {
-            waiter
-                .lock(Key::verbatim(key), TTL * 2)
-                .wait(TTL * 2)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap()
-        };
+        let waiting =
+            async move { hold(waiter.lock(Key::verbatim(key), TTL * 2).wait(TTL * 2)).await };
         let sleeper = Self {
             proxies,
             guard,

@@ -1,8 +1,9 @@
 //! The checks that `connect` runs on the servers of a quorum.
 
-use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
+use lock_runtime::{LockErrorKind, ReleaseOutcome};
 use tests::cluster::start_single;
 use tests::events::Recorder;
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::quorum::url_of;
 use tests::server::RedisServer;
@@ -85,22 +86,14 @@ async fn connect_warns_about_a_server_that_is_down() {
         warnings(&recorder),
         [(servers[1].port().to_string(), "missing".to_owned())]
     );
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(guard.release().await, ReleaseOutcome::Released);
     servers[1].restart().await;
     eventually(
         "the restarted server takes part again",
         PATIENCE,
         async || {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             let has_it = servers[1].exists("lock:order:1").await;
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
             has_it

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockErrorKind, LockManager, OnDrop, ReleaseOutcome, redis_lock};
+use tests::locks::hold;
 use tests::monitor::{Executed, Monitor};
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::quorum::{QuorumSet, url_through};
@@ -130,12 +131,7 @@ mod late_repair {
         let proxied = ProxiedQuorum::start(3).await;
         let locks = proxied.connect(PATIENCE).await;
         // The ttl is longer than the test waits, so a key that is set late cannot just expire.
-        let guard = locks
-            .lock("order:1", PATIENCE + PATIENCE / 5)
-            .renew()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:1", PATIENCE + PATIENCE / 5).renew()).await;
         eventually("all servers have the key", PATIENCE, async || {
             proxied.quorum.count(KEY).await == 3
         })
@@ -153,7 +149,6 @@ mod late_repair {
 /// While one server is down or unresponsive, acquiring and releasing a lock still sends only two
 /// commands to each healthy server (guarantee 5).
 mod failed_server {
-    use lock_runtime::OnDrop;
 
     use super::*;
 
@@ -167,11 +162,7 @@ mod failed_server {
         let response_timeout = Duration::from_secs(3);
         let locks = proxied.connect(response_timeout).await;
         let cycle = async || {
-            let guard = locks
-                .lock("order:1", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let guard = hold(locks.lock("order:1", TTL)).await;
             assert_eq!(guard.release().await, ReleaseOutcome::Released);
         };
         cycle().await;
@@ -222,11 +213,7 @@ async fn held_lock_is_busy_despite_a_dead_server() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(PATIENCE).await;
     let others = connect_patient(&proxied.quorum).await;
-    let guard = others
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(others.lock("order:1", TTL)).await;
     proxied.kill(0);
     proxied.proxies[2].replies(Flow::Delay(Duration::from_millis(20)));
     let error = locks
@@ -256,17 +243,9 @@ async fn waiter_retries_a_server_that_timed_out() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(RESPONSE_TIMEOUT).await;
     let others = connect_patient(&proxied.quorum).await;
-    let warm = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let warm = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(warm.release().await, ReleaseOutcome::Released);
-    let guard = others
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(others.lock("order:1", TTL)).await;
     proxied.proxies[0].black_hole();
     drop(proxied.proxies[0].take_commands());
     let waiting = tokio::spawn(
@@ -287,11 +266,7 @@ async fn waiter_retries_a_server_that_timed_out() {
         "the server replies to other calls again",
         PATIENCE * 2,
         async || {
-            let other = locks
-                .lock("another", TTL)
-                .acquire(OnDrop::Release)
-                .await
-                .unwrap();
+            let other = hold(locks.lock("another", TTL)).await;
             assert_eq!(other.release().await, ReleaseOutcome::Released);
             is_connected(0)
         },
@@ -398,11 +373,7 @@ async fn finished_call_sends_no_acquisition_on_a_connection_that_opens_late() {
 async fn shutdown_does_not_wait_for_lost_requests() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(RESPONSE_TIMEOUT).await;
-    let warm = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let warm = hold(locks.lock("order:1", TTL)).await;
     assert_eq!(warm.release().await, ReleaseOutcome::Released);
     proxied.proxies[..2].iter().for_each(Proxy::black_hole);
     let error = locks
@@ -422,11 +393,7 @@ async fn shutdown_does_not_wait_for_lost_requests() {
 async fn shutdown_waits_for_the_slowest_server() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(PATIENCE).await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(locks.lock("order:1", TTL)).await;
     eventually("all servers have the key", PATIENCE, async || {
         proxied.quorum.count(KEY).await == 3
     })
@@ -497,12 +464,12 @@ async fn request_specific_error_does_not_fail_other_waiters() {
 async fn late_extension_does_not_prolong_retention() {
     let proxied = ProxiedQuorum::start(3).await;
     let locks = proxied.connect(RESPONSE_TIMEOUT).await;
-    let guard = locks
-        .lock("order:1", TTL)
-        .hold_at_least(Duration::from_secs(5))
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(
+        locks
+            .lock("order:1", TTL)
+            .hold_at_least(Duration::from_secs(5)),
+    )
+    .await;
     eventually("all servers have the key", PATIENCE, async || {
         proxied.quorum.count(KEY).await == 3
     })
@@ -534,17 +501,8 @@ async fn hung_server_does_not_delay_inspect_or_remove() {
         let proxied = ProxiedQuorum::start(3).await;
         let locks = proxied.connect(PATIENCE * 6).await;
         let holder = connect_patient(&proxied.quorum).await;
-        let writing = holder
-            .lock("order:1", TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
-        let reading = holder
-            .lock("order:2", TTL)
-            .shared()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let writing = hold(holder.lock("order:1", TTL)).await;
+        let reading = hold(holder.lock("order:2", TTL).shared()).await;
         for guard in [&writing, &reading] {
             eventually("all servers have the key", PATIENCE, async || {
                 proxied.quorum.count(guard.key()).await == 3

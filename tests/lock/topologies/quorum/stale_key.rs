@@ -84,7 +84,7 @@ async fn cart_without_wait_outlasts_a_release_of_its_process() {
     }
     quorum.servers()[0].set_px("lock:a", "stale", 60_000).await;
     let locks = patient().connect(&url_through(&proxies)).await.unwrap();
-    let held = locks.lock("b", TTL).acquire(OnDrop::Release).await.unwrap();
+    let held = hold(locks.lock("b", TTL)).await;
     let is_stored = async || quorum.count("lock:b").await == 3;
     eventually("every server has the key", PATIENCE, is_stored).await;
     // The release uses another connection, so the cart's requests overtake it.

@@ -138,7 +138,7 @@ async fn callers_on_other_runtimes_exclude_each_other_and_are_served() {
         let calls = async move {
             for path in PATHS.into_iter().cycle().skip(caller).take(30) {
                 let request = path.request(&locks, caller).wait(PATIENCE * 3);
-                let guard = request.acquire(OnDrop::Release).await.unwrap();
+                let guard = hold(request).await;
                 let until = Instant::now() + guard.remaining();
                 let section = history.enter(KEY, until, guard.token(), None);
                 tokio::time::sleep(Duration::from_millis(1)).await;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::LockErrorKind::{Busy, Lost};
 use lock_runtime::{Key, Lease, LockError, LockGuard, OnDrop, ReleaseOutcome};
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::poll::poll_once;
 use tests::proxy::{Command, Fault};
@@ -109,11 +110,8 @@ pub(super) async fn waited(scene: &Scene<'_>) {
     };
     let url = url_of(scheme, scene.servers.iter().map(RedisServer::port));
     let other_process = patient().connect(&url).await.unwrap();
-    let holder = other_process
-        .lock_all(scene.names.iter().map(Key::verbatim), PREVIOUS_TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let holder =
+        hold(other_process.lock_all(scene.names.iter().map(Key::verbatim), PREVIOUS_TTL)).await;
     scene.wait_for_all_servers().await;
 
     let mut call = pin!(
@@ -159,7 +157,7 @@ pub(super) async fn after_local_holder(scene: &Scene<'_>) {
     if scene.kind == Kind::Fenced && scene.link != Link::Resp3 && names.len() == 1 {
         holder = holder.fenced();
     }
-    let holder = holder.acquire(OnDrop::Release).await.unwrap();
+    let holder = hold(holder).await;
     let mut call = pin!(
         scene
             .caller(scene.ttl())
@@ -244,12 +242,7 @@ pub(super) async fn reentered(scene: &Scene<'_>) {
 pub(super) async fn renewed(scene: &Scene<'_>) {
     const TTL: Duration = Duration::from_millis(3_900);
 
-    let guard = scene
-        .caller(TTL)
-        .renew()
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(scene.caller(TTL).renew()).await;
     let acquired = Instant::now();
     scene.wait_for_all_servers().await;
     scene.apply_condition().await;
@@ -348,11 +341,7 @@ async fn hand_off(
 
 async fn extend(scene: &Scene<'_>, fault: Option<Fault>) {
     let acquired = Instant::now();
-    let guard = scene
-        .caller(PREVIOUS_TTL)
-        .acquire(OnDrop::Release)
-        .await
-        .unwrap();
+    let guard = hold(scene.caller(PREVIOUS_TTL)).await;
     let extension = async {
         if let Some(fault) = &fault {
             scene.fail_next_request(fault);
