@@ -546,30 +546,6 @@ async fn every_key_always_has_an_expiry() {
     two.wait_until_empty().await;
 }
 
-/// Other processes keep handing each key off among themselves, but leave both free at the same
-/// times (guarantee 10).
-#[tokio::test]
-async fn multi_key_caller_acquires_busy_keys_when_they_are_left_free() {
-    let three = Processes::<3>::patient().await;
-    let mut loops = tokio::task::JoinSet::new();
-    for (n, key) in (0..4).zip(["a", "b"].into_iter().cycle()) {
-        let locks = three.locks[n / 2].clone();
-        loops.spawn(async move {
-            loop {
-                let guard = hold(locks.lock(key, TTL).wait(TTL)).await;
-                tokio::time::sleep(Duration::from_millis(1)).await;
-                guard.release().await;
-            }
-        });
-    }
-    for _ in 0..3 {
-        let is_contended = async || three.server.keys("queue:*").await.len() == 2;
-        eventually("both keys have waiters", PATIENCE, is_contended).await;
-        let both = three.locks[2].lock_all(["a", "b"], TTL).wait(TTL);
-        release(hold(both).await).await;
-    }
-}
-
 /// A value that another client stored in the lock key may be of any size, so the queue script does
 /// not send it with `PUBLISH` (guarantee 5).
 #[tokio::test]

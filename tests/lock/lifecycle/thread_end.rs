@@ -35,26 +35,28 @@ fn run_like_a_test(url: String, mut runtime: Builder, has_guard: bool) -> Durati
     thread.join().unwrap().elapsed()
 }
 
-/// On a busy machine, a single run may reach the limit and leave its key.
+/// On a busy machine, a run may occasionally reach the limit and leave its key.
 #[tokio::test]
 async fn next_test_finds_the_key_free() {
+    const RUNS: usize = 10;
+    const MAX_LEFT: usize = 2;
     let server = RedisServer::start().await;
     let proxy = Proxy::start(server.port());
     proxy.requests(Flow::Delay(Duration::from_millis(30)));
     for runtime in [Builder::new_current_thread, Builder::new_multi_thread] {
         for has_guard in [true, false] {
-            let mut freed = 0;
-            for _ in 0..3 {
+            let mut left = 0;
+            for _ in 0..RUNS {
                 let url = proxy.url();
                 let test = spawn_blocking(move || run_like_a_test(url, runtime(), has_guard));
                 let waited = test.await.unwrap();
                 let is_free = !server.exists("lock:order:1").await;
                 // The limit counts from the start of the release, which is before the call ends.
                 assert!(is_free || waited > LIMIT / 2, "held after {waited:?}");
-                freed += usize::from(is_free);
+                left += usize::from(!is_free);
+                assert!(left <= MAX_LEFT, "{left} runs have left their key");
                 server.flush().await;
             }
-            assert!(freed > 0, "every run has reached the limit");
         }
     }
 }
