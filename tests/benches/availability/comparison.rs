@@ -8,9 +8,13 @@ use tests::availability::{Measurement, Period, Scenario};
 const RECOVERY_MARGIN: Duration = Duration::from_secs(2);
 const MAX_AMPLIFICATION: f64 = 1.2;
 const MAX_ORPHAN_FRACTION: f64 = 0.05;
-/// The shortest fault for which reconnection backoff is checked. A shorter fault has too few
-/// connection attempts to show that they become rarer.
+/// The shortest fault for which reconnection backoff is checked. In a shorter fault, constant
+/// intervals would hardly exceed the limit.
 const LONG_FAULT: Duration = Duration::from_secs(10);
+/// The lower bounds of the random intervals between a manager's attempts to connect to a stalled
+/// server: the first interval, and each later one.
+const MIN_FIRST_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_LATER_INTERVAL: Duration = Duration::from_secs(2);
 /// If the load generator started a call more than this long after its scheduled time, the report of
 /// a missed target mentions the lag. The value is half of the default response timeout.
 const NOTABLE_LAG: Duration = Duration::from_millis(250);
@@ -151,9 +155,14 @@ impl Comparison {
         if library.after.traffic.connections > limit {
             misses.push(format!("more than {limit} connections after the fault"));
         }
-        let [first, second] = library.fault.map(|half| half.traffic.connections);
-        if scenario.fault_length >= LONG_FAULT && second > 0 && second >= first {
-            misses.push("connection attempts did not become rarer".to_owned());
+        // A renewal that is close to its deadline shortens the intervals, down to one second.
+        if scenario.fault_length >= LONG_FAULT && scenario.leases == 0 {
+            let limit = per_second * most_attempts(library.fault_length()) + to_healthy;
+            if library.connections_during_fault() > limit {
+                misses.push(format!(
+                    "connection attempts did not become rarer: more than {limit}"
+                ));
+            }
         }
         misses
     }
@@ -180,6 +189,13 @@ impl Comparison {
     fn byte_ratio(&self) -> f64 {
         self.compared().bytes_per_call() / self.library.normal.bytes_per_call()
     }
+}
+
+/// Returns the number of attempts to connect that fit into a stall if the first starts immediately
+/// and every interval is as short as the backoff allows. No choice of intervals exceeds it.
+fn most_attempts(stall: Duration) -> u64 {
+    let after_second_attempt = stall.saturating_sub(MIN_FIRST_INTERVAL);
+    2 + after_second_attempt.as_secs() / MIN_LATER_INTERVAL.as_secs()
 }
 
 fn seconds(recovery: Option<Duration>) -> String {
