@@ -11,7 +11,7 @@ permissions:
 
 jobs:
   rolling-and-shuttle:
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-26.04
     timeout-minutes: 90
     steps:
       # `rolling` builds the latest release from the history.

@@ -1,0 +1,4 @@
+# actionlint 1.7.12 does not know this GitHub-hosted runner.
+self-hosted-runner:
+  labels:
+    - ubuntu-26.04
