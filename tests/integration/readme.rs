@@ -206,12 +206,13 @@ fn references_to_the_manual_in_other_files_resolve() {
 /// `.ci/long packaged_docs` checks the rendered pages.
 #[test]
 fn every_page_of_the_manual_is_rendered_and_listed() {
-    let rendered = read("lock-runtime/src/lib.rs");
+    let rendered = read("lock-runtime/src/lib.rs") + &read("lock-runtime/src/manual.rs");
     let front_page = format!("{MANUAL}/crate.md");
     for path in files(MANUAL, "md") {
         let name = path.file_stem().unwrap().display();
         assert!(
-            rendered.contains(&format!("page!(\"{name}\")")),
+            rendered.contains(&format!("page!(\"{name}\")"))
+                || rendered.contains(&format!(" = \"{name}\",\n")),
             "rustdoc does not render {name}.md"
         );
         for index in ["README.md", "README.zh-CN.md", &front_page] {
@@ -622,7 +623,8 @@ async fn readme_example_finishes_a_payment_after_sigterm_outside_the_workspace()
 /// Guarantee 1. The test is the payment gateway, which has received a charge and never replies.
 #[tokio::test]
 async fn readme_example_keeps_the_lock_of_a_payment_that_the_exit_cuts_off_outside_the_workspace() {
-    const PLACEHOLDER: &str = "async fn charge(_order_id: u64) -> Result<(), AppError> { Ok(()) }";
+    const PLACEHOLDER: &str =
+        "async fn charge(_order_id: u64) -> Result<(), AppError> {\n    Ok(())\n}";
     let gateway = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let charge = format!(
         r#"async fn charge(_order_id: u64) -> Result<(), AppError> {{
