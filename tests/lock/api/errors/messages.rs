@@ -7,6 +7,7 @@ use lock_runtime::{
     Key, KeyFault, LockError, LockErrorKind, LockManager, OnDrop, OptionFault, StoreError,
     StoreErrorKind, redis_lock,
 };
+use tests::locks::hold;
 use tests::managers::patient;
 use tests::proxy::{Fault, Proxy};
 use tests::server::RedisServer;
@@ -21,7 +22,7 @@ async fn pay(id: &str, ttl: Duration) -> Result<(), LockError> {
 
 /// The prefix of every message about the lock of [`pay`].
 const PAY: &str =
-    "lock \"lock:order:7\" (template \"order:<id>\", function lock::api::errors::messages::pay) ";
+    "lock \"lock:order:7\" (template \"order:<id>\", function api::errors::messages::pay) ";
 
 /// Asserts that an error names the key, template and function of [`pay`], and returns the rest
 /// of its message.
@@ -31,7 +32,7 @@ fn message_after_lock_name(error: &LockError) -> String {
     assert_eq!(error.template(), Some("order:<id>"));
     assert_eq!(
         error.function().as_deref(),
-        Some("lock::api::errors::messages::pay")
+        Some("api::errors::messages::pay")
     );
     let message = error.to_string();
     let rest = message
@@ -92,7 +93,7 @@ async fn lost_message_includes_the_time_held() {
     assert_eq!(
         without_digits(&error.to_string()),
         "lock \"lock:order:\" (template \"order:<id>\", function \
-         lock::api::errors::messages::lost_message_includes_the_time_held::slow) was lost after  ms: its local \
+         api::errors::messages::lost_message_includes_the_time_held::slow) was lost after  ms: its local \
          deadline has passed"
     );
     assert_eq!(
@@ -114,7 +115,7 @@ async fn invalid_key_message_names_the_empty_placeholder() {
     assert_eq!(error.key(), Some("lock:order:"));
     assert_eq!(
         error.to_string(),
-        "lock \"lock:order:\" (template \"order:<id>\", function lock::api::errors::messages::pay) has no valid key: \
+        "lock \"lock:order:\" (template \"order:<id>\", function api::errors::messages::pay) has no valid key: \
          <id> has no value: it is empty, blank, `None`, \
          or a JSON field that is missing or null; check it before the call"
     );
@@ -171,12 +172,7 @@ async fn overflowing_max_hold_means_no_limit() {
     let locks = LockManager::in_memory();
     let years = |n: u64| Duration::from_secs(n * 365 * 86_400);
     for limit in [Duration::MAX, years(11)] {
-        let guard = locks
-            .lock("order:7", years(10))
-            .max_hold(limit)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(locks.lock("order:7", years(10)).max_hold(limit)).await;
         guard.release().await;
         locks.scope(renewed(7, years(10), limit)).await.unwrap();
     }
@@ -260,22 +256,11 @@ async fn fenced_key_with_a_stray_brace_is_rejected() {
         assert!(error.to_string().contains("`}`"), "{error}");
         assert_eq!(proxy.take_commands(), [], "{key}");
         // Without `fenced`, the key is accepted, because no counter has to share its slot.
-        locks
-            .lock(key, TTL)
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap()
-            .release()
-            .await;
+        hold(locks.lock(key, TTL)).await.release().await;
         drop(proxy.take_commands());
     }
     for key in ["x", "{x}", "a{x}b", "{{x}}", "a}{x}", "{x", "{x}}"] {
-        let guard = managers[0]
-            .lock(key, TTL)
-            .fenced()
-            .acquire(OnDrop::Release)
-            .await
-            .unwrap();
+        let guard = hold(managers[0].lock(key, TTL).fenced()).await;
         assert!(guard.fence().is_some());
         guard.release().await;
     }
@@ -355,7 +340,7 @@ async fn not_configured_message_explains_how_to_install_a_manager() {
     assert_eq!(error.key(), Some("order:7"));
     assert_eq!(
         error.to_string(),
-        "lock \"order:7\" (template \"order:<id>\", function lock::api::errors::messages::pay) was requested, but no lock \
+        "lock \"order:7\" (template \"order:<id>\", function api::errors::messages::pay) was requested, but no lock \
          manager is installed: call `lock_runtime::set_global_manager(lock_runtime::LockManager::connect(\
          \"redis://…\").await?)?` once at startup, or pass one with `manager = …`. In a web service, add \
          `locks.layer().finish_on_cancel()`, which covers handlers but not the tasks and streams that they \

@@ -3,12 +3,12 @@
 
 use futures_util::FutureExt as _;
 use lock_runtime::{Key, LockRequest};
+use tests::locks::freeze_clock;
 use tests::poll::poll_once;
 use tokio::task::JoinSet;
 use tokio::time::advance;
 
 use super::*;
-use crate::support::freeze_clock;
 
 const PRODUCT: &str = "stock:1";
 const PRODUCT_KEY: &str = "lock:stock:1";
@@ -93,10 +93,6 @@ impl Shop {
         self.pass(time).await;
         release(guard).await;
     }
-}
-
-async fn hold(request: LockRequest) -> LockGuard {
-    request.acquire(OnDrop::Release).await.unwrap()
 }
 
 /// A long turn would starve the clients that cannot queue, and would pass no waiter.

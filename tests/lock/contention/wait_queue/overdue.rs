@@ -22,10 +22,6 @@ fn reader(locks: &LockManager, key: &str) -> LockRequest {
     locks.lock(Key::verbatim(key), TTL).shared()
 }
 
-async fn hold(request: LockRequest) -> LockGuard {
-    request.acquire(OnDrop::Release).await.unwrap()
-}
-
 async fn is_busy(request: LockRequest) -> bool {
     request
         .acquire(OnDrop::Release)
@@ -144,7 +140,7 @@ async fn call_sends_no_requests_behind_a_long_exclusive_holder() {
     let overdue = tokio::spawn(cart(&two.locks[1]).acquire(OnDrop::Release));
     let is_request = |command: &tests::proxy::Command| command.is_script_on(&format!("lock:{A}"));
     two.proxies[1].wait_for_where(is_request).await;
-    let _frozen = crate::support::freeze_clock();
+    let _frozen = tests::locks::freeze_clock();
     two.receive_notifications(1).await;
     two.proxies[1].take_commands();
     for _ in 0..8 {

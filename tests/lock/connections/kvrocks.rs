@@ -2,21 +2,22 @@
 //! that server, and they pass on Redis too.
 
 use lock_runtime::{LockErrorKind, OnDrop, ReleaseOutcome};
+use tests::conformance::{Managers, assert_exclusive_conformance};
 use tests::events::Recorder;
+use tests::locks::{TTL, TWO_LINES, expect_busy, hold, lock_exclusive, two_processes};
 use tests::managers::patient;
 use tests::proxy::{Command, Fault, Flow, Proxy};
 use tests::server::{RedisServer, version};
 
-use crate::connections::credential_refresh::{Identity, refresh_warnings};
-use crate::connections::line_breaks::{self, TWO_LINES, beside_a_held_lock};
-use crate::connections::own_reply::publish_to_subscribers;
-use crate::safety::conformance::{Managers, assert_exclusive_conformance};
-use crate::support::{TTL, expect_busy, lock_exclusive, two_processes};
+use crate::credential_refresh::{Identity, refresh_warnings};
+use crate::line_breaks::{self, beside_a_held_lock};
+use crate::own_reply::publish_to_subscribers;
 
 /// Guarantee 1, guarantee 3, guarantee 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusive_locks_pass_the_conformance_suite() {
-    assert_exclusive_conformance(&Managers::on_one_server().await).await;
+    let server = RedisServer::start().await;
+    assert_exclusive_conformance(&Managers::connect(&server.url(), server).await).await;
 }
 
 /// Guarantee 1: on Kvrocks, `SET NX` overwrites the sorted set of the readers.
@@ -83,7 +84,7 @@ async fn release_of_a_removed_read_lock_is_not_an_error() {
     proxy.every("EVAL", Fault::PrependToScript(EMPTIED_SET));
     proxy.every("EVALSHA", Fault::error("NOSCRIPT No matching script"));
     for lock in [locks.lock("a", TTL), locks.lock_all(["a", "b"], TTL)] {
-        let guard = lock.shared().acquire(OnDrop::Release).await.unwrap();
+        let guard = hold(lock.shared()).await;
         assert!(locks.remove("a", guard.token()).await.unwrap());
         assert!(locks.inspect("a").await.unwrap().is_none());
         assert_eq!(guard.release().await, ReleaseOutcome::NotHeld);
