@@ -226,14 +226,16 @@ fn every_page_of_the_manual_is_rendered_and_listed() {
 
 #[test]
 fn documented_commands_exist() {
+    let tests = ["tests", "tests/lock", "tests/lock/lifecycle"];
     let targets = [
-        ("--example ", "example", "examples/Cargo.toml"),
-        ("--test ", "test", "tests/Cargo.toml"),
-        ("--bench ", "bench", "tests/benches/Cargo.toml"),
+        ("--example ", "example", &["examples"][..]),
+        ("--test ", "test", &tests[..]),
+        ("--bench ", "bench", &["tests/benches"][..]),
     ];
     for (path, text) in pages() {
-        for (option, kind, manifest) in targets {
-            let manifest = read(manifest);
+        for (option, kind, packages) in targets {
+            let manifests = packages.iter().map(|it| read(format!("{it}/Cargo.toml")));
+            let manifest: String = manifests.collect();
             for name in words_after(&text, option)
                 .into_iter()
                 .filter(|name| *name != "NAME")
