@@ -1,22 +1,52 @@
 #!/usr/bin/env bash
-# Runs the manual's recipe for database transactions against temporary PostgreSQL and Redis servers. The recipe and its
+# Runs the guide's program and the manual's sqlx recipes against temporary PostgreSQL and Redis servers. The code and its
 # dependencies are copied from the manual into a project outside the workspace, so that nothing else builds sqlx.
-# It also checks that the transactions of the latest database drivers are recognized.
 #
-# Usage: tests/checks/postgres.sh [FILTER]
-# Requires redis-server and access to the registry. Uses the PostgreSQL on the PATH or Debian's, and otherwise installs it
-# from conda-forge. Exits with 77 if a server is missing.
+# Usage: tests/checks/postgres.sh [PART [FILTER]]
+#   sections  The guide's program gives the shown output after each section, and needs each of its attributes.
+#   faults    Two instances of that program keep its promises under load and faults.
+#   recipes   The transaction and refund recipes.
+#   drivers   The transactions of the latest database drivers are recognized.
+#
+# `sections` alone, which .ci/run runs, takes its versions from postgres/guide.lock, so that no new release can break it.
+# The other commands use the latest releases of the crates that the workspace lacks. To update that file, run one of
+# them, and copy postgres/shop/Cargo.lock from the build directory.
+#
+# Requires Linux, redis-server, Python 3.11 and access to the registry. Installs PostgreSQL and curl if they are missing,
+# with apt or from conda-forge. Exits with 77 if a server is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 root=$PWD
 # shellcheck source=.ci/common.sh
 source .ci/common.sh
 
-for folder in /usr/lib/postgresql/*/bin; do
-    PATH=$PATH:$folder
-done
-if ! command -v redis-server >/dev/null || ! conda_install initdb postgresql; then
-    echo "Install redis-server and PostgreSQL."
+part=${1:-all}
+filter=("${@:2}")
+if [[ ! $part =~ ^(all|sections|faults|recipes|drivers)$ ]]; then
+    echo "Usage: $0 [sections|faults|recipes|drivers [FILTER]]" >&2
+    exit 2
+fi
+
+# has_program NAME: also looks where Debian installs PostgreSQL.
+has_program() {
+    local folder
+    for folder in /usr/lib/postgresql/*/bin; do
+        PATH=$PATH:$folder
+    done
+    command -v "$1" >/dev/null
+}
+
+# provide PROGRAM PACKAGE: root prefers apt, because the server's user may be unable to read the build directory.
+provide() {
+    has_program "$1" && return
+    if [ "$(id -u)" -eq 0 ] && [ -z "${NO_SYSTEM_PACKAGES:-}" ] && command -v apt-get >/dev/null; then
+        apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$2"
+    fi
+    has_program "$1" || conda_install "$1" "$2"
+}
+
+if ! command -v redis-server >/dev/null || ! provide initdb postgresql || ! provide curl curl; then
+    echo "Install redis-server, PostgreSQL and curl."
     exit "$skipped"
 fi
 
@@ -68,43 +98,76 @@ start_redis() {
     export REDIS_URL="unix://$scratch/redis.sock"
 }
 
-# The folder is kept, so that the next run reuses the build.
-project=$build/postgres
-mkdir -p "$project"
-cat >"$project/Cargo.toml" <<TOML
+# The folders are kept, so that the next run reuses the build.
+export CARGO_TARGET_DIR=$build/postgres/target
+
+# new_project NAME TEST: creates a project with this test file. Standard input has the rest of its manifest.
+new_project() {
+    project=$build/postgres/$1
+    mkdir -p "$project"
+    cat - >"$project/Cargo.toml" /dev/fd/3 3<<TOML
+
 [workspace]
 
 [package]
-name = "postgres-recipe"
+name = "$1"
 edition = "2024"
 
 [[test]]
-name = "recipe"
-path = "$root/tests/checks/postgres/main.rs"
+name = "$1"
+path = "$root/tests/checks/postgres/$2"
 
 [profile.dev]
 debug = false
 incremental = false
 
+[patch.crates-io]
+lock-runtime = { path = "$root/lock-runtime" }
+TOML
+    cp Cargo.lock "$project/"
+}
+
+run_tests() {
+    cargo test --manifest-path "$project/Cargo.toml" --test "${project##*/}" "$@"
+}
+
+check_guide() {
+    python3 -B tests/checks/postgres/guide_check.py "$project" "$1" "${filter[@]}"
+}
+
+check_recipes() {
+    local page=lock-runtime/docs/orders.md
+    # The recipes share the guide's build, so their dependencies must be the same.
+    if grep -E '^(anyhow|sqlx) = ' lock-runtime/docs/recipes.md | grep -vxFf "$project/Cargo.toml"; then
+        echo "The guide and recipes.md differ in these dependencies." >&2
+        return 1
+    fi
+    code_block 'use sqlx::' "$page" >"$project/recipe.rs"
+    code_block 'fn refund' "$page" >"$project/refund.rs"
+    code_block 'CREATE TABLE refunds' "$page" >"$project/refund.sql"
+    run_tests --quiet --no-run
+    start_redis
+    # The tests wait most of the time.
+    run_tests -- --test-threads 16 "${filter[@]}"
+}
+
+# A separate project, because the drivers enable features that the guide's reader lacks.
+check_drivers() {
+    new_project drivers drivers.rs <<TOML
 [dependencies]
 deadpool-postgres = { version = "*", default-features = false }
-lock-runtime = { path = "$root/lock-runtime" }
+lock-runtime = "0.1"
 mysql_async = { version = "*", default-features = false, features = ["minimal-rust"] }
 sea-orm = { version = "*", default-features = false }
 tokio-postgres = { version = "*", default-features = false }
-tokio = { version = "1", features = ["io-util", "macros", "net", "sync", "time"] }
-$(grep -E '^(anyhow|sqlx) = ' lock-runtime/docs/recipes.md)
 TOML
-cp Cargo.lock "$project/"
-awk '/^```/ { if (code ~ /use sqlx::/) printf "%s", code; code = ""; next } { code = code $0 "\n" }' \
-    lock-runtime/docs/orders.md >"$project/recipe.rs"
-
-run_tests() {
-    cargo test --manifest-path "$project/Cargo.toml" --target-dir "$project/target" "$@"
+    run_tests --quiet -- "${filter[@]}"
 }
 
-run_tests --quiet --no-run
+new_project shop main.rs < <(code_block '[dependencies]' lock-runtime/docs/guide.md)
+[ "$part" != sections ] || cp tests/checks/postgres/guide.lock "$project/Cargo.lock"
 start_postgres
-start_redis
-# The tests wait most of the time.
-run_tests -- --test-threads 16 "$@"
+if [[ $part =~ all|sections ]]; then check_guide sections; fi
+if [[ $part =~ all|faults ]]; then check_guide faults; fi
+if [[ $part =~ all|recipes ]]; then check_recipes; fi
+if [[ $part =~ all|drivers ]]; then check_drivers; fi

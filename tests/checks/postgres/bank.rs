@@ -157,7 +157,7 @@ pub async fn outcome(call: Call) -> Result<i64, String> {
     joined.unwrap().map_err(|error| error.to_string())
 }
 
-async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
+pub async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !condition().await {
             sleep(Duration::from_millis(10)).await;

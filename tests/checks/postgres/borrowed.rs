@@ -1,11 +1,11 @@
-//! A borrowed transaction of each supported driver is refused, unless the caller holds the lock.
+//! A borrowed transaction of sqlx is refused, unless the caller holds the lock.
 
 use lock_runtime::__private::is_borrowed_transaction_type as is_refused;
 use lock_runtime::redis_lock;
-use sqlx::{PgPool, PgTransaction, query, query_scalar};
+use sqlx::{PgConnection, PgPool, PgTransaction, query, query_scalar};
 
 use crate::assert_fails;
-use crate::bank::{ACCOUNT, Bank, outcome};
+use crate::bank::{ACCOUNT, Bank, Statement, outcome};
 
 #[redis_lock(key = "account:<id>", ttl = "30s", wait = "20s")]
 async fn increment(transaction: &mut PgTransaction<'_>, id: i64) -> anyhow::Result<i64> {
@@ -47,14 +47,35 @@ async fn lock_around_the_transaction_loses_no_increment() {
     assert_eq!(bank.history().await, Vec::from_iter(101..=110));
 }
 
-/// The generated code calls this function. Using it directly needs no server for each driver.
+/// The manual warns of this: the second call gets the lock before the first has committed.
+#[tokio::test]
+async fn lock_below_the_transaction_loses_an_increment_without_an_error() {
+    #[redis_lock(key = "account:<id>", ttl = "30s", wait = "20s")]
+    async fn add_one(db: &mut PgConnection, id: i64) -> anyhow::Result<i64> {
+        let read = query_scalar("SELECT balance FROM accounts WHERE id = $1");
+        let balance: i64 = read.bind(id).fetch_one(&mut *db).await?;
+        let write = query("UPDATE accounts SET balance = $1 WHERE id = $2");
+        write.bind(balance + 1).bind(id).execute(db).await?;
+        Ok(balance + 1)
+    }
+    async fn deposit(pool: PgPool) -> anyhow::Result<i64> {
+        let mut tx = pool.begin().await?;
+        let balance = add_one(&mut tx, ACCOUNT).await?;
+        tx.commit().await?;
+        Ok(balance)
+    }
+    let bank = Bank::open().await;
+    let stall = bank.stall(Statement::Commit).await;
+    let calls = [(); 2].map(|()| bank.spawn(deposit(bank.pool.clone())));
+    bank.wait_until_blocked(2).await;
+    drop(stall);
+    for call in calls {
+        assert_eq!(outcome(call).await, Ok(101));
+    }
+    assert_eq!(bank.history().await, [101, 101]);
+}
+
 #[test]
-fn transaction_of_each_driver_is_recognized() {
-    assert!(is_refused::<&mut tokio_postgres::Transaction<'_>>());
-    assert!(is_refused::<&deadpool_postgres::Transaction<'_>>());
-    assert!(is_refused::<&sea_orm::DatabaseTransaction>());
-    assert!(is_refused::<&mut mysql_async::Transaction<'_>>());
+fn owned_transaction_is_accepted() {
     assert!(!is_refused::<PgTransaction<'_>>());
-    assert!(!is_refused::<&mut sqlx::PgConnection>());
-    assert!(!is_refused::<&sea_orm::DatabaseConnection>());
 }

@@ -1,10 +1,12 @@
-//! The manual's transaction recipe loses no update on `PostgreSQL` (guarantee 1).
+//! The manual's transaction recipe loses no update on `PostgreSQL` (guarantee 1), and its refund
+//! recipe never exceeds a payment.
 //!
-//! `tests/checks/postgres.sh` copies the recipe from the manual, starts the servers and runs these tests.
+//! `tests/checks/postgres.sh` copies the recipes from the manual, starts the servers and runs these tests.
 
 mod bank;
 mod borrowed;
 mod controls;
+mod refunds;
 mod relay;
 
 use std::time::Duration;
