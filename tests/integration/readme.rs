@@ -286,6 +286,35 @@ fn readmes_have_the_same_code() {
     assert_eq!(code_of(&format!("{MANUAL}/crate.md"))[0], readme[0]);
 }
 
+/// A page hides the end of a wider line, which often holds an option or a safety comment.
+#[test]
+fn code_blocks_fit_the_page() {
+    const MAX_COLUMNS: usize = 100;
+    // A crontab has no line continuation. An ACL command has none either, and as several commands
+    // it would briefly take the permissions from a user that exists.
+    const UNWRAPPABLE: [&str; 2] = ["0 3 * * * ", "ACL SETUSER "];
+    // Chinese characters and their punctuation take two columns.
+    let columns = |c: char| if c >= '\u{2e80}' { 2 } else { 1 };
+
+    let mut too_wide = vec![];
+    for (path, text) in pages() {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if !name.starts_with("README") && !path.starts_with(MANUAL) {
+            continue;
+        }
+        for line in blocks(&text).iter().flat_map(|(_, code)| code.lines()) {
+            let is_exempt = UNWRAPPABLE.iter().any(|start| line.starts_with(start));
+            if !is_exempt && line.chars().map(columns).sum::<usize>() > MAX_COLUMNS {
+                too_wide.push(format!("{}: {line}", path.display()));
+            }
+        }
+    }
+    assert!(
+        too_wide.is_empty(),
+        "wider than {MAX_COLUMNS} columns: {too_wide:#?}"
+    );
+}
+
 /// Returns the recipe that `.ci/long postgres` copies from the manual and runs.
 fn postgres_recipe() -> String {
     block_containing(&format!("{MANUAL}/orders.md"), "use sqlx::")
