@@ -145,20 +145,22 @@ async fn caller_that_wins_the_gap_reserves_the_lock_for_the_first_waiter() {
 /// Otherwise other clients could win every gap, and a waiter with a short `wait` would often fail.
 #[tokio::test]
 async fn waiter_that_follows_another_client_reserves_the_lock_for_the_next() {
-    let two = Processes::<2>::patient().await;
-    two.server.set_px(KEY, "another client", 60_000).await;
-    let first = two.waiter(0).await;
-    let second = two.waiter(1).await;
-    two.server.del(KEY).await;
-    let guard = first.await.unwrap().unwrap();
-    let monitor = Monitor::attach(&two.server);
-    release(guard).await;
-    // On a busy machine, a timed window can be due.
-    let sent = monitor.settled().await;
-    let is_open =
-        |command: &Executed| command.is("PUBLISH") && command.args[2].starts_with("next 0");
-    assert!(!sent.iter().any(is_open), "{sent:?}");
-    release(second.await.unwrap().unwrap()).await;
+    // On a busy machine, a timed window can be due, and would hide an open hand-off in one round.
+    for _ in 0..8 {
+        let two = Processes::<2>::patient().await;
+        two.server.set_px(KEY, "another client", 60_000).await;
+        let first = two.waiter(0).await;
+        let second = two.waiter(1).await;
+        two.server.del(KEY).await;
+        let guard = first.await.unwrap().unwrap();
+        let monitor = Monitor::attach(&two.server);
+        release(guard).await;
+        let sent = monitor.settled().await;
+        let is_open =
+            |command: &Executed| command.is("PUBLISH") && command.args[2].starts_with("next 0");
+        assert!(!sent.iter().any(is_open), "{sent:?}");
+        release(second.await.unwrap().unwrap()).await;
+    }
 }
 
 /// The waiter's entry expires 2 s after its last request, and no reservation outlasts it.
