@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode as ActixStatus;
+use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use lock_runtime::{LockError, LockManager, redis_lock, skip_done};
+use lock_runtime::{LockError, LockManager, Succeeded, redis_lock, skip_done};
 use tests::locks::hold;
 use tests::managers::both;
 
@@ -19,6 +20,15 @@ fn status(code: u16) -> StatusCode {
 
 fn actix_status(code: u16) -> ActixStatus {
     ActixStatus::from_u16(code).unwrap()
+}
+
+/// The example of `Succeeded`.
+struct Reply(u16);
+
+impl Succeeded for Reply {
+    fn succeeded(&self) -> bool {
+        self.0 < 400
+    }
 }
 
 /// Asserts for which statuses a second delivery runs the handler again.
@@ -57,6 +67,15 @@ handlers! {
     status_before_a_body -> (StatusCode, &'static str) = |code| (status(code), "text");
     status_before_headers_and_a_body -> (StatusCode, HeaderMap, String) = |code| (status(code), HeaderMap::new(), String::new());
     status_that_overrides_a_response -> (StatusCode, Response) = |code| (status(code), status(503).into_response());
+    status_in_a_tuple_of_one -> (StatusCode,) = |code| (status(code),);
+    status_and_a_body_after_headers -> (HeaderMap, (StatusCode, String)) = |code| (HeaderMap::new(), (status(code), String::new()));
+    own_type -> Reply = |code| Reply(code);
+    own_type_in_json -> Json<Reply> = |code| Json(Reply(code));
+    own_type_in_a_box -> Box<Reply> = |code| Box::new(Reply(code));
+    own_type_as_a_trait_object -> Box<dyn Succeeded + Send> = |code| Box::new(Reply(code));
+    optional_own_type -> Option<Reply> = |code| (code != 200).then_some(Reply(code));
+    optional_own_type_in_json -> Option<Json<Reply>> = |code| (code != 200).then_some(Json(Reply(code)));
+    result_in_json -> Json<Result<(), u16>> = |code| Json(if code < 400 { Ok(()) } else { Err(code) });
     response -> Response = |code| status(code).into_response();
     response_after_headers -> (HeaderMap, Response) = |code| (HeaderMap::new(), status(code).into_response());
     actix_status_alone -> ActixStatus = |code| actix_status(code);
