@@ -7,6 +7,7 @@ pub(crate) mod key;
 pub(crate) mod lease;
 pub(crate) mod limits;
 pub(crate) mod options;
+pub(crate) mod renewal;
 pub(crate) mod request;
 pub(crate) mod retention;
 pub(crate) mod token;

@@ -24,7 +24,6 @@ impl LockManager {
     /// # #[cfg(feature = "axum")] {
     /// use axum::{Router, extract::Path, routing::post};
     /// use lock_runtime::{LockError, LockManager, redis_lock};
-    /// use std::time::Duration;
     ///
     /// #[redis_lock(key = "report:<id>", ttl = "30s")]
     /// async fn rebuild(Path(id): Path<u64>) -> Result<String, LockError> {
@@ -36,8 +35,7 @@ impl LockManager {
     /// }
     ///
     /// let locks = LockManager::in_memory();
-    /// let layer = locks.layer().finish_on_cancel().give_up_after(Duration::from_mins(1));
-    /// let service = routes().layer(layer);
+    /// let service = routes().layer(locks.layer().finish_on_cancel());
     /// # drop(service);
     /// # }
     /// ```

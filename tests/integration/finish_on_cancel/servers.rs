@@ -153,14 +153,16 @@ impl Client {
         status == 200
     }
 
-    pub(super) async fn leave_when_charged(&self, shop: &Shop) {
+    /// Sends a request that must not end. Dropping the future makes the client leave.
+    pub(super) async fn wait_for_response(&self) {
         match self {
-            Self::Http1(address) => {
-                shop.leave_when_charged(send_until_reset(*address, "/"))
-                    .await;
-            }
-            _ => shop.leave_when_charged(self.checkout()).await,
+            Self::Http1(address) => drop(send_until_reset(*address, "/").await),
+            _ => drop(self.checkout().await),
         }
+    }
+
+    pub(super) async fn leave_when_charged(&self, shop: &Shop) {
+        shop.leave_when_charged(self.wait_for_response()).await;
     }
 }
 

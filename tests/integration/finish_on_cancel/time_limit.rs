@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 type Outcome = Result<(), LockError>;
 
-/// Returns the response future of `handler` under a layer with this limit, or without one.
+/// Returns the response future of `handler` under a layer with this limit, or with the default.
 fn request<F>(
     locks: &LockManager,
     limit: Option<Duration>,
@@ -56,16 +56,14 @@ async fn time_starts_when_the_client_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_without_a_limit_runs_for_as_long_as_it_needs() {
-    for limit in [None, Some(Duration::MAX)] {
-        let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Attribute));
-        let response = request(&locks, limit, checkout(&shop)).now_or_never();
-        assert!(response.is_none());
-        sleep(30 * 24 * 3600 * SECOND).await;
-        shop.let_gateway_reply();
-        locks.shutdown(PATIENCE).await.unwrap();
-        assert_eq!(shop.totals(), (1, 1), "{limit:?}");
-    }
+async fn request_with_the_highest_limit_runs_for_as_long_as_it_needs() {
+    let (locks, shop) = (LockManager::in_memory(), Shop::new(Api::Attribute));
+    let response = request(&locks, Some(Duration::MAX), checkout(&shop)).now_or_never();
+    assert!(response.is_none());
+    sleep(30 * 24 * 3600 * SECOND).await;
+    shop.let_gateway_reply();
+    locks.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(shop.totals(), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,12 +5,11 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 use tower_http::timeout::TimeoutLayer;
 
 fn with_layers(routes: Router, locks: &LockManager) -> Router {
-    let layer = locks.layer().finish_on_cancel();
     let timeout = Duration::from_secs(10);
     let timeout = TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, timeout);
     // The last layer is the outermost. `tower::ServiceBuilder` and tonic use the opposite order.
     routes
         .layer(GlobalConcurrencyLimitLayer::new(100))
-        .layer(layer.give_up_after(Duration::from_mins(1)))
+        .layer(locks.layer().finish_on_cancel())
         .layer(timeout)
 }

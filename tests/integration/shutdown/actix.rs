@@ -15,10 +15,7 @@ async fn time_limit(
 }
 
 async fn serve(listener: TcpListener, locks: LockManager) -> Result<(), Box<dyn Error>> {
-    let layer = locks
-        .layer()
-        .finish_on_cancel()
-        .give_up_after(Duration::from_mins(1));
+    let layer = locks.layer().finish_on_cancel();
     let signal = terminated();
     let stop = async move {
         signal.await;

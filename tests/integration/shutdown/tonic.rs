@@ -7,11 +7,7 @@ async fn serve(
     services: Routes,
     locks: LockManager,
 ) -> Result<(), Box<dyn Error>> {
-    let layer = locks
-        .layer()
-        .finish_on_cancel()
-        .give_up_after(Duration::from_mins(1))
-        .grpc();
+    let layer = locks.layer().finish_on_cancel().grpc();
     let mut server = Server::builder().layer(layer);
     server
         .add_routes(services)

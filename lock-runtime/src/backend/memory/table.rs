@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use crate::backend::key_state::{Content, HOLDERS, KeyState};
 use crate::backend::{LockTarget, Released};
 use crate::types::holder::{Holder, RETAINED};
-use crate::types::options::{Mode, RenewPolicy};
+use crate::types::options::Mode;
+use crate::types::renewal::RenewalPlan;
 use crate::util::collections::LiveMap;
 use crate::util::excerpt;
 
@@ -37,13 +38,11 @@ pub(super) struct Holders {
     pub(super) holds: Vec<(Arc<str>, Hold)>,
 }
 
-#[derive(Clone, Copy)]
 pub(super) struct Hold {
     pub(super) ttl: Duration,
     pub(super) expires: Instant,
-    /// The start and policy of renewal. Renewals are computed on read instead of scheduled, so they
-    /// follow tokio's clock exactly.
-    pub(super) renewed: Option<(Instant, RenewPolicy)>,
+    /// Renewals are computed on read instead of scheduled, so they follow tokio's clock exactly.
+    pub(super) renewed: Option<RenewalPlan>,
     /// Whether the key is being retained after its release.
     pub(super) retained: bool,
 }
@@ -59,10 +58,10 @@ impl Hold {
     }
 
     pub(super) fn expires(&self, now: Instant) -> Instant {
-        match self.renewed {
-            Some((since, policy)) => self
+        match &self.renewed {
+            Some(plan) => self
                 .expires
-                .max(policy.last_renewal(since, self.ttl, now) + self.ttl),
+                .max(plan.last_renewal(self.ttl, now) + self.ttl),
             None => self.expires,
         }
     }

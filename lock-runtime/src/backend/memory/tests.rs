@@ -1,5 +1,6 @@
 use super::*;
 use crate::backend::BackgroundOutcome;
+use crate::types::options::RenewPolicy;
 use crate::{LockManager, OnDrop};
 
 pub(super) const TTL: Duration = Duration::from_secs(10);
@@ -151,7 +152,7 @@ async fn extension_reaches_every_key() {
         let (store, all) = holding_all(mode);
         assert!(store.extend_target(&all, TTL * 3));
         assert_eq!(expiries(&store), [Some(TTL * 3); 3]);
-        assert!(store.set_renewal(&all, Some(RenewPolicy::default())));
+        assert!(store.set_renewal(&all, Some(&RenewPolicy::default().into())));
         tokio::time::advance(TTL * 4).await;
         assert!(expiries(&store).iter().all(Option::is_some));
     }
@@ -168,7 +169,7 @@ async fn lease_is_lost_with_any_of_its_keys() {
             assert!(!store.extend_target(&all, TTL * 2), "{lost}");
             assert_eq!(expiries(&store), [Some(TTL); 3], "{lost}");
             assert!(
-                !store.set_renewal(&all, Some(RenewPolicy::default())),
+                !store.set_renewal(&all, Some(&RenewPolicy::default().into())),
                 "{lost}"
             );
             let released = store.release_target(&all, Duration::ZERO);

@@ -7,6 +7,7 @@ use crate::backend::tests::{RESPONSE_TIMEOUT, lease_of, spec};
 use crate::lock::tests::{MS, ROUND_TRIP, Refusing, Reply, Scripted, TTL, remaining_after};
 use crate::types::error::StoreErrorKind;
 use crate::types::options::Mode;
+use crate::types::renewal::TimeLimit;
 use crate::util::clock::tests::ONE_CLOCK;
 
 /// Renews leases with these ttls on a failing backend, until the first one is lost.
@@ -60,8 +61,12 @@ async fn the_timeout_grows_with_the_batch_up_to_the_renewal_period() {
 }
 
 /// Starts to renew a lease, and returns the batch that is due after `time`.
-async fn due_after(lease: &LeaseRef, policy: RenewPolicy, time: Duration) -> (Renewal, Batch) {
-    let renewal = Renewal::start(lease, policy).unwrap();
+async fn due_after(
+    lease: &LeaseRef,
+    plan: impl Into<RenewalPlan>,
+    time: Duration,
+) -> (Renewal, Batch) {
+    let renewal = Renewal::start(lease, plan).unwrap();
     advance(time).await;
     (
         renewal,
@@ -107,6 +112,30 @@ async fn a_renewal_that_may_arrive_after_the_release_is_marked_unconfirmed() {
             (case == "timed out", 0),
             "{case}"
         );
+    }
+}
+
+/// Guarantee 4: with a high limit, nothing else reports a hung request in time.
+#[tokio::test(start_paused = true)]
+async fn layer_reports_a_lease_as_still_held_only_if_its_limit_was_raised() {
+    for (limit, events) in [(None, 0), (Some(Duration::MAX), 1)] {
+        let lease = Arc::<Refusing>::default().lease(TTL);
+        let (now, limit) = (Instant::now(), TimeLimit(limit));
+        let plan = RenewalPlan::of_layer(now, now + limit.get(), None, limit);
+        let (_renewal, mut batch) = due_after(&lease, plan, TTL * 10).await;
+        let extended = Extended {
+            answers: vec![Ok(true)],
+            resent: false,
+        };
+        let mut reports = Reports::default();
+        record(
+            &lease.manager,
+            &mut batch,
+            lease.now(),
+            extended,
+            &mut reports,
+        );
+        assert_eq!(reports.each.len(), events);
     }
 }
 

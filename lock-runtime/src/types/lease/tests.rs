@@ -57,7 +57,7 @@ async fn a_key_found_absent_after_the_deadline_is_blamed_on_the_deadline() {
 async fn a_failed_renewal_is_blamed_only_if_renewal_was_still_running() {
     let [renewed, stopped] = [granted_lease(TTL), granted_lease(TTL)];
     for lease in [&renewed, &stopped] {
-        assert!(lease.start_renewal(RenewPolicy::default(), false));
+        assert!(lease.start_renewal(RenewPolicy::default().into(), false));
         assert!(
             lease.set_renewal_error(Some(StoreError::new(StoreErrorKind::Timeout, "no reply")))
         );
@@ -93,13 +93,16 @@ async fn a_late_renewal_revives_a_lease_only_if_its_keys_cannot_have_been_recrea
 #[tokio::test(start_paused = true)]
 async fn in_memory_renewals_move_the_deadline_until_max_hold() {
     let lease = granted_lease(TTL);
-    assert!(lease.start_renewal(
-        RenewPolicy {
-            max_hold: Some(TTL * 2)
-        },
-        true
-    ));
-    assert!(!lease.start_renewal(RenewPolicy::default(), true));
+    assert!(
+        lease.start_renewal(
+            RenewPolicy {
+                max_hold: Some(TTL * 2)
+            }
+            .into(),
+            true
+        )
+    );
+    assert!(!lease.start_renewal(RenewPolicy::default().into(), true));
     advance(TTL * 2).await;
     assert!(!lease.is_lost() && lease.should_report_max_hold() && !lease.should_report_max_hold());
     advance(TTL).await;
@@ -149,7 +152,7 @@ async fn an_unconfirmed_extension_matters_only_beyond_the_retention() {
 async fn keys_may_live_until_the_end_of_any_renewal_or_extension() {
     let lease = granted_lease(TTL);
     let began = Instant::now();
-    assert!(lease.start_renewal(RenewPolicy::default(), false));
+    assert!(lease.start_renewal(RenewPolicy::default().into(), false));
     advance(TTL / 3).await;
     assert!(lease.on_extended(lease.now(), TTL));
     assert_eq!(lease.expired_by().instant(), began + TTL / 3 + TTL);
@@ -192,7 +195,7 @@ async fn only_the_first_of_consecutive_renewal_errors_is_logged() {
 async fn lease_counts_as_renewed_until_max_hold() {
     let lease = granted_lease(TTL);
     assert!(!lease.is_renewed());
-    assert!(lease.start_renewal(RenewPolicy::default(), false));
+    assert!(lease.start_renewal(RenewPolicy::default().into(), false));
     assert!(lease.is_renewed());
     assert!(!lease.is_past_max_hold());
     lease.on_max_hold();
@@ -210,7 +213,7 @@ async fn in_memory_lease_does_not_report_max_hold_early() {
     let policy = RenewPolicy {
         max_hold: Some(TTL * 2),
     };
-    assert!(lease.start_renewal(policy, true));
+    assert!(lease.start_renewal(policy.into(), true));
     advance(TTL).await;
     assert!(!lease.should_report_max_hold());
 }

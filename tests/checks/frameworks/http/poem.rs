@@ -3,7 +3,6 @@
 #![cfg(test)]
 #![deny(warnings)]
 
-use std::time::Duration;
 
 use hyper::Version;
 use lock_runtime::LockManager;
@@ -39,8 +38,7 @@ async fn pay(Path(order): Path<String>) -> StatusCode {
 fn serve(listener: TcpListener, locks: Option<&LockManager>) {
     let routes = Route::new().at("/:order", post(pay));
     let server = Server::new_with_acceptor(TcpAcceptor::from_tokio(listener).unwrap());
-    let limit = Duration::from_mins(1);
-    match locks.map(|locks| locks.layer().finish_on_cancel().give_up_after(limit)) {
+    match locks.map(|locks| locks.layer().finish_on_cancel()) {
         Some(layer) => tokio::spawn(server.run(recipe::call(routes, layer))),
         None => tokio::spawn(server.run(routes)),
     };

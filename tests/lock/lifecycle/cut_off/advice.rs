@@ -201,32 +201,27 @@ async fn finish_on_the_lock_of_a_step_lets_the_next_leader_work() {
 
 /// The first request takes 40 s, and its client retries after each timeout.
 #[tokio::test(start_paused = true)]
-async fn slow_request_under_the_layer_charges_once_with_a_time_limit() {
+async fn slow_request_under_the_layer_charges_once() {
     let pay = locked!(ttl = "30s");
-    for (has_limit, expected) in [(false, 2), (true, 1)] {
-        let locks = LockManager::in_memory();
-        let mut layer = locks.layer().finish_on_cancel();
-        if has_limit {
-            layer = layer.give_up_after(60 * SECOND);
-        }
-        let charges = Arc::<AtomicU32>::default();
-        for delay in [40, 0, 0, 0, 0, 0] {
-            let charges = Arc::clone(&charges);
-            let charge = async move {
-                if charges.load(Ordering::Relaxed) == 0 {
-                    sleep(delay * SECOND).await;
-                    charges.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(())
-            };
-            let request = layer.protect(pay(locks.clone(), "order", charge.boxed()));
-            tokio::join!(timeout(8 * SECOND, request), sleep(8 * SECOND))
-                .0
-                .ok();
-        }
-        locks.shutdown(10 * SECOND).await.unwrap();
-        assert_eq!(charges.load(Ordering::Relaxed), expected);
+    let locks = LockManager::in_memory();
+    let layer = locks.layer().finish_on_cancel();
+    let charges = Arc::<AtomicU32>::default();
+    for delay in [40, 0, 0, 0, 0, 0] {
+        let charges = Arc::clone(&charges);
+        let charge = async move {
+            if charges.load(Ordering::Relaxed) == 0 {
+                sleep(delay * SECOND).await;
+                charges.fetch_add(1, Ordering::Relaxed);
+            }
+            Ok(())
+        };
+        let request = layer.protect(pay(locks.clone(), "order", charge.boxed()));
+        tokio::join!(timeout(8 * SECOND, request), sleep(8 * SECOND))
+            .0
+            .ok();
     }
+    locks.shutdown(10 * SECOND).await.unwrap();
+    assert_eq!(charges.load(Ordering::Relaxed), 1);
 }
 
 /// On SIGTERM, the program aborts its job and calls `shutdown`.

@@ -1,15 +1,21 @@
-//! With `give_up_after`, the layer renews the locks of a moved request until that request ends
-//! (guarantee 1), and no longer (guarantee 5).
+//! The layer renews the locks of a request until that request ends (guarantee 1), and no longer
+//! (guarantee 5). The requests in this file move early.
 //!
 //! `integration/finish_on_cancel/renewal.rs` tests real servers and topologies.
 
 use std::future::pending;
 use std::time::Duration;
 
-use lock_runtime::{FinishOnCancelLayer, LockError, LockManager, OnDrop, redis_lock};
+use lock_runtime::{
+    FinishOnCancelLayer, LockError, LockManager, OnDrop, ReleaseOutcome, redis_lock,
+};
 use tests::events::Recorder;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::subscriber::DefaultGuard;
+
+mod before_the_move;
+mod on_redis;
 
 // These times are in seconds.
 const TTL: u64 = 30;
@@ -36,6 +42,8 @@ struct Service {
     locks: LockManager,
     layer: FinishOnCancelLayer,
     began: Instant,
+    events: Recorder,
+    _installed: DefaultGuard,
 }
 
 impl Service {
@@ -43,17 +51,36 @@ impl Service {
         let locks = LockManager::in_memory();
         let layer = locks.layer().finish_on_cancel().give_up_after(secs(LIMIT));
         let began = Instant::now();
+        let (events, installed) = Recorder::install();
         Self {
             locks,
             layer,
             began,
+            events,
+            _installed: installed,
         }
     }
 
     /// Runs a request until the timeout moves it.
     async fn send(&self, handler: impl Future<Output = Outcome> + Send + 'static) {
-        let response = timeout(secs(TIMEOUT), self.layer.protect(handler)).await;
+        self.send_for(TIMEOUT, handler).await;
+    }
+
+    /// Runs a request until its client leaves after `seconds`.
+    async fn send_for(
+        &self,
+        seconds: u64,
+        handler: impl Future<Output = Outcome> + Send + 'static,
+    ) {
+        let response = timeout(secs(seconds), self.layer.protect(handler)).await;
         assert!(response.is_err(), "{response:?}");
+    }
+
+    /// Returns the `outcome` of each warning.
+    fn warnings(&self) -> Vec<String> {
+        let events = self.events.events();
+        let warnings = events.iter().filter(|it| it.level == tracing::Level::WARN);
+        warnings.map(|it| it.field("outcome").to_owned()).collect()
     }
 
     /// Returns the second in which the key is first found free.
@@ -99,30 +126,22 @@ async fn guard_that_is_acquired_after_the_move_is_renewed() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_request_is_renewed_until_it_is_given_up() {
-    let (recorder, _installed) = Recorder::install();
     let service = Service::new();
     service.send(plain(pending())).await;
     service.assert_renewed_until(TIMEOUT + LIMIT).await;
-    let events = recorder.events();
-    let warnings = events.iter().filter(|it| it.level == tracing::Level::WARN);
-    let outcomes: Vec<_> = warnings.map(|it| it.field("outcome")).collect();
-    assert_eq!(outcomes, ["request_unfinished"]);
+    assert_eq!(service.warnings(), ["request_unfinished"]);
 }
 
-/// A hung request would otherwise block its key forever.
 #[tokio::test(start_paused = true)]
-async fn lock_is_not_renewed_without_a_time_limit() {
+async fn hung_request_is_given_up_after_a_minute_by_default() {
     let mut service = Service::new();
     service.layer = service.locks.layer().finish_on_cancel();
     service.send(plain(pending())).await;
-    assert_eq!(service.freed_at().await, TTL);
-}
-
-#[tokio::test(start_paused = true)]
-async fn lock_is_not_renewed_while_the_server_polls_the_request() {
-    let service = Service::new();
-    tokio::spawn(service.layer.protect(plain(pending())));
-    assert_eq!(service.freed_at().await, TTL);
+    service.assert_renewed_until(TIMEOUT + 60).await;
+    assert_eq!(service.warnings(), ["request_unfinished"]);
+    let event = (service.events).wait_for(|it| it.field("outcome") == "request_unfinished");
+    let message = event.await.message;
+    assert!(message.contains("default time limit of 60s") && !message.contains("give_up_after"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,10 +259,11 @@ async fn renewal_continues_after_another_moved_part_of_the_request_has_ended() {
     let service = Service::new();
     let layer = service.layer.clone();
     let body = async move {
+        work_for(LIMIT).await?;
         let part = timeout(secs(1), layer.protect(work_for(20))).await;
         assert!(part.is_err());
         work_for(99).await
     };
-    service.send(plain(body)).await;
-    assert_eq!(service.freed_at().await, 100);
+    service.send_for(LIMIT + TIMEOUT, plain(body)).await;
+    assert_eq!(service.freed_at().await, LIMIT + 100);
 }
