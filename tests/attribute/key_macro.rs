@@ -338,6 +338,17 @@ async fn invalid_key_is_neither_inspected_nor_removed() {
 }
 
 #[test]
+fn debug_placeholder_accepts_a_type_that_is_inferred_later() {
+    let number = |id| lock_key!("a:<id:?>");
+    assert_eq!(number(7), Key::verbatim("a:7"));
+    let padded = |id| lock_key!("a:<id:03?>");
+    assert_eq!(padded(7_u64), Key::verbatim("a:007"));
+    let optional = |id: Option<_>| lock_key!("a:<id:?>");
+    assert_eq!(optional(Some(true)), Key::verbatim("a:Some(true)"));
+    assert!(optional(None).as_str().is_err());
+}
+
+#[test]
 fn keys_compare_by_their_text() {
     assert_eq!(stock("A/1"), Key::verbatim("stock:A%2F1"));
     assert_ne!(stock("A/1"), Key::verbatim("stock:A/1"));

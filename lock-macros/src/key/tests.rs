@@ -74,7 +74,7 @@ fn a_key_becomes_a_call_for_each_part() {
         (
             "fn f(id: Id)",
             "<id:?>",
-            "usel::{AllowDebugas_,RejectKeyas_};key.debug(\"id\",(&id).debug());",
+            "key.debug(\"id\",l::unless_key(&id,0));",
         ),
         (
             "fn f(id: u8)",

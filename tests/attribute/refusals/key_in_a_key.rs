@@ -15,4 +15,9 @@ fn padded(base: &Key) -> Key {
     lock_key!("<base:20>")
 }
 
+fn inferred_later(base: Option<Key>) -> Key {
+    let stock = |base| lock_key!("<base:?>:stock");
+    stock(base)
+}
+
 fn main() {}
