@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use lock_runtime::{
     IntoKey, Key, KeyFault, LockError, LockErrorKind, LockManager, LockRequest, OnDrop, Problem,
-    lock_key, redis_lock,
+    ReleaseOutcome, lock_key, redis_lock,
 };
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 use serde_json::{Value, json};
 use tests::calls::{is_send, run_with_keys};
+use tests::locks::hold;
 use tokio::runtime::Builder;
+use tokio::time::sleep;
 
 use super::templates::uniqueness::text;
 
@@ -382,6 +384,61 @@ async fn generic_helper_passes_a_key_on() {
     assert_locks(stock("a")).await;
     assert_locks(&&stock("a")).await;
     assert_locks("stock:a").await;
+}
+
+#[tokio::test]
+async fn generic_helper_logs_compares_and_inspects_a_key() {
+    async fn assert_names_stock(locks: &LockManager, key: impl IntoKey) {
+        let key = key.into_key();
+        assert_eq!(key, stock("a"));
+        assert_eq!(format!("{key:?}"), r#"Key("stock:a")"#);
+        assert!(locks.inspect(&key).await.unwrap().is_some());
+    }
+
+    let locks = LockManager::in_memory();
+    let _guard = hold(locks.lock(stock("a"), TTL)).await;
+    assert_names_stock(&locks, stock("a")).await;
+    assert_names_stock(&locks, &&stock("a")).await;
+    assert_names_stock(&locks, "stock:a").await;
+    // The conversion does not hide a template that was never filled in.
+    assert!("stock:<sku>".into_key().as_str().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn faults_accept_what_inspection_accepts() {
+    let locks = LockManager::in_memory();
+    let faults = locks.faults().unwrap();
+    let is_held = async || locks.inspect("stock:A%2F1").await.unwrap().is_some();
+    macro_rules! assert_injected {
+        ($($key:expr),*) => {$({
+            let key = $key;
+            faults.give_to(&key, "other", TTL);
+            assert!(is_held().await && faults.take_away(&key) && !is_held().await);
+            faults.give_to(&key, "other", TTL);
+            is_send(faults.take_away_after(&key, TTL / 4, sleep(TTL / 2))).await;
+            assert!(!is_held().await);
+            faults.give_to(&key, "other", TTL);
+            is_send(faults.take_away_at_poll(&key, 1, async {})).await;
+            assert!(!is_held().await);
+        })*};
+    }
+    assert_injected!(
+        stock("A/1"),
+        Arc::new(stock("A/1")),
+        String::from("stock:A%2F1"),
+        Rc::<str>::from("stock:A%2F1")
+    );
+}
+
+/// The text of this invalid key is that of the valid key `stock:`.
+#[tokio::test]
+async fn invalid_key_injects_no_fault() {
+    let locks = LockManager::in_memory();
+    let faults = locks.faults().unwrap();
+    let guard = hold(locks.lock("stock:", TTL)).await;
+    assert!(!faults.take_away(stock("")));
+    faults.give_to(stock(""), "other", TTL);
+    assert_eq!(guard.release().await, ReleaseOutcome::Released);
 }
 
 #[tokio::test]

@@ -110,7 +110,7 @@ macro_rules! lock_key {
 ///   struct or a tuple;
 /// - a key that has become text, through [`as_str`](Self::as_str) or `format!("{key:?}")`.
 #[derive(Clone)]
-pub struct Key(KeyBuilder);
+pub struct Key(pub(crate) KeyBuilder);
 
 impl Key {
     /// Creates a key whose text is used unchanged, without placeholders or percent-encoding.
@@ -214,7 +214,8 @@ pub fn built_key(builder: KeyBuilder) -> Key {
 /// A value that names a lock: a [`Key`], a `&'static str`, or a reference to either.
 ///
 /// [`lock`](crate::LockManager::lock), [`lock_all`](crate::LockManager::lock_all) and the
-/// attribute's `key = EXPR` accept these types. The trait is sealed, so use it only as a bound.
+/// attribute's `key = EXPR` accept these types. The trait is sealed, so other crates cannot
+/// implement it.
 ///
 /// Other text must state whether its values are percent-encoded, because the two forms are
 /// different locks:
@@ -254,71 +255,96 @@ pub fn built_key(builder: KeyBuilder) -> Key {
     note = "for a new key, write a template, as in `lock_key!(\"order:<id>\")`",
     note = "replacing `format!` with `lock_key!` changes the keys whose values need percent-encoding, and forgets their retained work: first stop all processes that lock them, and let that retention end"
 )]
-pub trait IntoKey: Sealed {}
+pub trait IntoKey: Sealed {
+    /// Returns the [`Key`] that this value names, so that a helper can log, compare or inspect it.
+    ///
+    /// A `&'static str` that contains a placeholder, such as `"order:<id>"`, gives an invalid key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_runtime::{IntoKey, Key, lock_key};
+    ///
+    /// fn is_sweep(key: impl IntoKey) -> bool {
+    ///     key.into_key() == Key::verbatim("sweep")
+    /// }
+    ///
+    /// assert!(is_sweep("sweep") && is_sweep(lock_key!("sweep")));
+    /// ```
+    #[must_use]
+    fn into_key(self) -> Key;
+}
 
 // Otherwise the compiler says that the trait is implemented for `&str`, without the lifetime.
 #[diagnostic::do_not_recommend]
-impl IntoKey for Key {}
+impl IntoKey for Key {
+    fn into_key(self) -> Key {
+        self
+    }
+}
+
 #[diagnostic::do_not_recommend]
-impl IntoKey for &'static str {}
+impl IntoKey for &'static str {
+    fn into_key(self) -> Key {
+        Key(KeyBuilder::from_constant(self))
+    }
+}
+
 #[diagnostic::do_not_recommend]
-impl<K: IntoKey> IntoKey for &K {}
-
-/// The method of [`IntoKey`]. Other crates cannot name this trait.
-pub trait Sealed: Clone {
-    /// Returns the key, without a copy if it is owned.
-    fn redis_lock_take(self) -> KeyBuilder;
-}
-
-impl Sealed for Key {
-    fn redis_lock_take(self) -> KeyBuilder {
-        self.0
+impl<K: IntoKey> IntoKey for &K {
+    fn into_key(self) -> Key {
+        K::clone(self).into_key()
     }
 }
 
-impl Sealed for &'static str {
-    fn redis_lock_take(self) -> KeyBuilder {
-        KeyBuilder::from_constant(self)
-    }
-}
+/// Seals [`IntoKey`]. Other crates cannot name this trait.
+pub trait Sealed: Clone {}
 
-impl<K: Sealed> Sealed for &K {
-    fn redis_lock_take(self) -> KeyBuilder {
-        K::clone(self).redis_lock_take()
-    }
-}
+impl Sealed for Key {}
+impl Sealed for &'static str {}
+impl<K: Sealed> Sealed for &K {}
 
 /// Evaluates `key = EXPR`.
 pub fn key_expression(key: impl IntoKey) -> KeyBuilder {
-    key.redis_lock_take().reject_blank()
+    key.into_key().0.reject_blank()
 }
 
 /// A value that names an existing lock: a [`Key`], a `str`, or anything that dereferences to either.
 ///
-/// [`inspect`](crate::LockManager::inspect) and [`remove`](crate::LockManager::remove) accept these
-/// types. Unlike [`IntoKey`], this includes borrowed text, because keys come from errors, listings
-/// and other clients. The text is used unchanged.
+/// [`inspect`](crate::LockManager::inspect), [`remove`](crate::LockManager::remove) and the methods
+/// of [`Faults`](crate::Faults) accept these types. Unlike [`IntoKey`], this includes borrowed text,
+/// because keys come from errors, listings and other clients. The text is used unchanged.
 ///
-/// The compiler infers `Via`, the chain of dereferences. Use this trait only as a bound.
-pub trait KeyOrStr<Via> {
-    #[doc(hidden)]
-    fn redis_lock_text(&self) -> Result<&str, LockError>;
+/// The compiler infers `Via`, the chain of dereferences. The trait is sealed, so use it only as a
+/// bound.
+#[expect(private_bounds, reason = "other crates must not call its method")]
+pub trait KeyOrStr<Via>: SealedText<Via> {}
+
+impl KeyOrStr<()> for Key {}
+impl KeyOrStr<()> for str {}
+impl<Via, P: Deref<Target: KeyOrStr<Via>> + ?Sized> KeyOrStr<(Via,)> for P {}
+
+/// Seals [`KeyOrStr`], and has its method.
+pub(crate) trait SealedText<Via> {
+    /// Returns a copy of the text. A future that holds it instead of the caller's key is `Send` for
+    /// every type of key.
+    fn key_text(&self) -> Result<String, LockError>;
 }
 
-impl KeyOrStr<()> for Key {
-    fn redis_lock_text(&self) -> Result<&str, LockError> {
-        self.as_str()
+impl SealedText<()> for Key {
+    fn key_text(&self) -> Result<String, LockError> {
+        self.as_str().map(str::to_owned)
     }
 }
 
-impl KeyOrStr<()> for str {
-    fn redis_lock_text(&self) -> Result<&str, LockError> {
-        Ok(self)
+impl SealedText<()> for str {
+    fn key_text(&self) -> Result<String, LockError> {
+        Ok(self.to_owned())
     }
 }
 
-impl<Via, P: Deref<Target: KeyOrStr<Via>> + ?Sized> KeyOrStr<(Via,)> for P {
-    fn redis_lock_text(&self) -> Result<&str, LockError> {
-        P::Target::redis_lock_text(self)
+impl<Via, P: Deref<Target: SealedText<Via>> + ?Sized> SealedText<(Via,)> for P {
+    fn key_text(&self) -> Result<String, LockError> {
+        P::Target::key_text(self)
     }
 }
