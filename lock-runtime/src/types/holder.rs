@@ -23,7 +23,7 @@ pub(crate) fn without_reservation(value: &str) -> &str {
 }
 
 /// The holder of a lock, as recorded in Redis.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Holder {
     value: Box<str>,
     expires_in: Option<Duration>,
@@ -188,6 +188,7 @@ impl Holder {
     ///
     /// `hold_after_ok` retains a key after a success, and `hold_at_least` after any outcome.
     #[must_use]
+    #[doc(alias = "retained")]
     pub fn is_kept(&self) -> bool {
         self.parts().is_some_and(|parts| parts.is_kept)
     }
@@ -199,6 +200,7 @@ impl Holder {
     /// held. It compares a timestamp in the token with the local clock, so clock skew between
     /// machines affects it.
     #[must_use]
+    #[doc(alias = "age")]
     pub fn asked_ago(&self) -> Option<Duration> {
         self.parts().map(|parts| age(parts.uuid, SystemTime::now()))
     }

@@ -4,6 +4,7 @@
 //! Unless a test names another guarantee, it checks that the reported state is accurate
 //! (guarantee 4).
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use lock_runtime::{
@@ -609,4 +610,21 @@ async fn in_memory_listing_does_not_hang_on_patterns_with_many_wildcards() {
     ] {
         assert_eq!(locks.list(pattern).await.unwrap().locks.len(), count);
     }
+}
+
+#[tokio::test]
+async fn listed_locks_can_be_iterated_and_counted_by_kind() {
+    let locks = LockManager::in_memory();
+    let ttl = Duration::from_mins(10);
+    let _writer = hold(locks.lock("a", ttl)).await;
+    let _readers = hold(locks.lock_all(["b", "c"], ttl).shared()).await;
+    let found = locks.list("*").await.unwrap();
+    let mut counts = HashMap::new();
+    for lock in &found {
+        *counts.entry(lock.kind.clone()).or_default() += 1;
+    }
+    let expected = [(StoredKind::Exclusive, 1), (StoredKind::Shared, 2)];
+    assert_eq!(counts, HashMap::from(expected));
+    let keys: Vec<_> = found.into_iter().map(|lock| lock.key).collect();
+    assert_eq!(keys, ["lock:a", "lock:b", "lock:c"]);
 }

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use lock_runtime::{
     Credentials, Faults, FromLockError, HeldLock, Holder, Key, KeyFault, Lease, Listing, LockError,
     LockErrorBuilder, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, LockRequest,
-    Locks, MAX_KEY_BYTES, MAX_KEYS, OnDrop, OptionFault, ReleaseOutcome, Server, ServerRole,
+    Locks, MAX_KEY_BYTES, MAX_KEYS, OnDrop, OnLost, OptionFault, ReleaseOutcome, Server, ServerRole,
     Snapshot, StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology,
     TopologyKind, Unfinished, WaitingCall,
 };
@@ -41,7 +41,13 @@ have!(
 );
 have!(Key => [Debug + Clone + Eq + Ord + Hash + Send + Sync + Unpin + 'static]);
 have!(Credentials => [UnwindSafe + RefUnwindSafe]);
-have!(KeyFault, LockErrorKind, OptionFault, ServerRole, StoreErrorKind, TopologyKind => [Hash]);
+have!(
+    HeldLock, Holder, KeyFault, LockErrorKind, Locks, OnDrop, OnLost, OptionFault, ReleaseOutcome, Server, ServerRole, Snapshot,
+    StoreErrorKind, StoredKind, StoredLock, Topology, TopologyKind, Unfinished, WaitingCall
+    => [Eq + Hash]
+);
+have!(Locks => [IntoIterator<Item = StoredLock>]);
+have!(&'static Locks => [IntoIterator<Item = &'static StoredLock>]);
 have!(KeyFault, LockError, OptionFault, StoreError, Unfinished => [Error + Display]);
 have!(HeldLock, Snapshot, StoredLock, Topology, WaitingCall => [Display]);
 have!(Locks, Snapshot => [Default]);
