@@ -132,5 +132,16 @@ mod empty_list {
             .unwrap();
         let error = runtime.block_on(locks.scope(refused(&[]))).unwrap_err();
         assert_eq!(error.key_fault(), Some(KeyFault::NoKeys));
+        assert!(error.to_string().contains("`if_empty = run`"), "{error}");
+    }
+
+    /// Only the attribute has that option.
+    #[tokio::test]
+    async fn error_of_an_empty_lock_all_does_not_name_if_empty() {
+        let locks = lock_runtime::LockManager::in_memory();
+        let request = locks.lock_all([""; 0], std::time::Duration::from_secs(30));
+        let error = request.run_with_lease(async |_| ()).await.unwrap_err();
+        assert_eq!(error.key_fault(), Some(KeyFault::NoKeys));
+        assert!(!error.to_string().contains("if_empty"), "{error}");
     }
 }
