@@ -65,6 +65,15 @@ impl Event {
         self.fields.get(name).map_or_default(String::as_str)
     }
 
+    /// Returns the keys in the field `keys`, or else the field `key`. No key may need escaping.
+    #[must_use]
+    pub fn keys(&self) -> Vec<&str> {
+        match self.fields.get("keys") {
+            Some(list) => list.split('"').skip(1).step_by(2).collect(),
+            None => vec![self.field("key")],
+        }
+    }
+
     /// Returns how long the message says that a key stays blocked, rounded to whole seconds.
     ///
     /// # Panics

@@ -76,7 +76,7 @@ impl Check {
         }
         if let Some(work) = self.work {
             let keys = if kept.is_empty() {
-                &lease.target.keys[..1]
+                &lease.target.keys[..]
             } else {
                 &kept
             };

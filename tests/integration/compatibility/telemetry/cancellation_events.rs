@@ -65,3 +65,13 @@ async fn body_without_a_caller_keeps_its_event() {
     assert!(locks.scope(panics()).now_or_never().is_none());
     assert_event(&events, "body_unfinished", Level::WARN, LEASE, "").await;
 }
+
+#[tokio::test]
+async fn multi_key_lock_keeps_its_fields() {
+    let (events, _installed) = Recorder::install();
+    let locks = LockManager::in_memory();
+    let cart = locks.lock_all(["a", "b"], Duration::from_mins(10));
+    drop(cart.acquire(OnDrop::Hold).await.unwrap());
+    let fields = "keys key_count";
+    assert_event(&events, "body_cancelled", Level::WARN, LEASE, fields).await;
+}

@@ -39,13 +39,13 @@ async fn drop_then(call: impl Future, change: impl Future) -> Outcome {
     Ok(())
 }
 
-/// Returns the outcome of each warning, and whether it says that its key stays blocked.
+/// Returns the keys and the outcome of each warning, and whether it says that they stay blocked.
 fn warnings(recorder: &Recorder) -> Vec<String> {
     let events = recorder.events().into_iter();
     let warnings = events.filter(|event| event.level == tracing::Level::WARN);
     let describe = |it: events::Event| {
         let blocked = it.blocked_for().map_or("", |_| " blocked");
-        format!("{} {}{blocked}", it.field("key"), it.field("outcome"))
+        format!("{} {}{blocked}", it.keys().join(" "), it.field("outcome"))
     };
     warnings.map(describe).collect()
 }
@@ -96,15 +96,11 @@ async fn keys_that_are_still_held_stay() {
             .run(body)
             .await
             .unwrap();
-        let held = ["lock:a", "lock:b", "lock:c"]
-            .into_iter()
-            .filter(|key| *key != lost);
-        let mut expected: Vec<_> = held
-            .clone()
-            .map(|key| format!("{key} body_cancelled blocked"))
-            .collect();
-        if expected.len() < 3 {
-            expected.insert(0, "lock:a held_by_other".to_owned());
+        let mut held = vec!["lock:a", "lock:b", "lock:c"];
+        held.retain(|key| *key != lost);
+        let mut expected = vec![format!("{} body_cancelled blocked", held.join(" "))];
+        if held.len() < 3 {
+            expected.insert(0, "lock:a lock:b lock:c held_by_other".to_owned());
         }
         assert_eq!(warnings(&recorder), expected);
         for key in held {

@@ -2,7 +2,7 @@
 
 use std::future::pending;
 
-use lock_runtime::{LockErrorKind, LockManager, OnDrop, OnLost};
+use lock_runtime::{Key, LockErrorKind, LockManager, OnDrop, OnLost};
 use tests::events::{Event, Recorder};
 use tests::locks::hold;
 use tokio::time::{sleep, timeout};
@@ -31,15 +31,17 @@ fn warnings(recorder: &Recorder) -> Vec<Event> {
     events
 }
 
-/// Asserts the outcome and the key of each warning, and how long it says that the key is blocked.
+/// Asserts the outcome and the keys of each warning, and how long it says that they are blocked.
 #[track_caller]
 fn assert_reported(recorder: &Recorder, expected: &[(&str, &str, Option<Duration>)]) {
     let warnings = warnings(recorder);
     let found = warnings.iter().map(|it| {
-        let key = it.field("key").trim_start_matches("lock:");
-        (it.field("outcome"), key, it.blocked_for())
+        assert_eq!(it.field("key"), it.keys()[0]);
+        let keys = it.keys().join(" ").replace("lock:", "");
+        (it.field("outcome"), keys, it.blocked_for())
     });
-    assert_eq!(found.collect::<Vec<_>>(), expected);
+    let expected = (expected.iter()).map(|&(outcome, keys, time)| (outcome, keys.to_owned(), time));
+    assert_eq!(found.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
 }
 
 /// Drops `work` after a second, and waits for the requests that this has moved.
@@ -62,9 +64,33 @@ async fn every_key_that_stays_is_logged() {
     for ids in [&[1][..], &[2], &[3, 4, 5]] {
         drop_midway(&locks, pay(ids)).await;
     }
-    let keys = ["order:1", "order:2", "order:3", "order:4", "order:5"];
+    let keys = ["order:1", "order:2", "order:3 order:4 order:5"];
     let kept = keys.map(|key| ("body_cancelled", key, ttl_minus(1)));
     assert_reported(&recorder, &kept);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cart_of_999_keys_is_logged_once_in_a_line_of_limited_size() {
+    let keys: Vec<_> = (1..1000).map(|sku| format!("stock:{sku:03}")).collect();
+    for outcome in ["body_cancelled", "request_unfinished"] {
+        let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+        let cart = locks.lock_all(keys.iter().map(Key::verbatim), TTL);
+        match outcome {
+            "body_cancelled" => drop_midway(&locks, cart.run(hang())).await,
+            _ => give_up_on(&locks, cart.run(hang())).await,
+        }
+        let [warning] = &warnings(&recorder)[..] else {
+            panic!("{} warnings", warnings(&recorder).len());
+        };
+        assert_eq!(warning.field("outcome"), outcome);
+        assert_eq!(warning.field("key_count"), "999");
+        let list = warning.field("keys");
+        assert!((4000..4200).contains(&list.len()), "{}", list.len());
+        assert!(list.ends_with("\", ..]"), "{list}");
+        for (listed, key) in warning.keys().into_iter().zip(&keys) {
+            assert_eq!(listed, format!("lock:{key}"));
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,12 +181,11 @@ async fn body_that_a_loss_stops_logs_only_the_keys_that_stay() {
         let lock = locks.lock_all(keys.iter().copied(), TTL);
         lose(&locks, lost, lock.on_lost(OnLost::Cancel).run(hang())).await;
         let loss = if lost.is_empty() { "deadline" } else { "gone" };
-        let mut expected = vec![(loss, "a", None)];
-        expected.extend(
-            staying
-                .iter()
-                .map(|key| ("body_cancelled", *key, ttl_minus(1))),
-        );
+        let (keys, staying) = (keys.join(" "), staying.join(" "));
+        let mut expected = vec![(loss, &*keys, None)];
+        if !staying.is_empty() {
+            expected.push(("body_cancelled", &staying, ttl_minus(1)));
+        }
         assert_reported(&recorder, &expected);
     }
 }
@@ -177,7 +202,7 @@ async fn loss_that_stops_two_calls_logs_the_key_once() {
         }
         lose(&locks, &["b"], lock.run(a(hang()))).await;
         sleep(SECOND).await;
-        let expected = [("gone", "a", None), ("body_cancelled", "a", ttl_minus(1))];
+        let expected = [("gone", "a b", None), ("body_cancelled", "a", ttl_minus(1))];
         assert_reported(&recorder, &expected);
         let advises_release = warnings(&recorder)[1].message.contains("release");
         assert_eq!(advises_release, !releases);
@@ -210,18 +235,14 @@ async fn locks_inside_a_body_that_a_loss_stops_get_no_advice_on_clients() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unfinished_request_reports_the_further_keys_of_its_first_lock() {
+async fn unfinished_request_reports_all_keys_of_its_first_lock() {
     let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
     give_up_on(&locks, locks.lock_all(["a", "b"], TTL).run(hang())).await;
-    let kept = [
-        ("body_cancelled", "b", ttl_minus(1)),
-        ("request_unfinished", "a", ttl_minus(1)),
-    ];
-    assert_reported(&recorder, &kept);
+    assert_reported(&recorder, &[("request_unfinished", "a b", ttl_minus(1))]);
 }
 
 #[test]
-fn unfinished_body_reports_its_further_keys() {
+fn unfinished_body_reports_all_its_keys() {
     #[redis_lock(key = "a", key = "b", ttl = TTL, on_cancel = finish)]
     async fn transfer() -> Outcome {
         hang().await
@@ -232,10 +253,8 @@ fn unfinished_body_reports_its_further_keys() {
     runtime.block_on(drop_midway(&locks, transfer()));
     drop(runtime);
     let warnings = warnings(&recorder);
-    let found = warnings
-        .iter()
-        .map(|it| [it.field("outcome"), it.field("key")]);
-    let expected = [["body_unfinished", "lock:a"], ["body_cancelled", "lock:b"]];
+    let found = (warnings.iter()).map(|it| (it.field("outcome"), it.keys(), it.field("key_count")));
+    let expected = [("body_unfinished", vec!["lock:a", "lock:b"], "2")];
     assert_eq!(found.collect::<Vec<_>>(), expected);
 }
 
@@ -371,4 +390,22 @@ async fn waiter_and_body_that_a_protected_handler_drops_are_both_logged() {
         ("body_cancelled", "second", ttl_minus(1)),
     ];
     assert_reported(&recorder, &reported);
+}
+
+/// Guarantee 4: the operator learns which work to check, whichever key was lost.
+#[tokio::test(start_paused = true)]
+async fn loss_that_the_release_finds_names_all_keys() {
+    #[redis_lock(key = "order:7", key = "seat:<seat>", for seat in ["A1", "A2"], ttl = TTL)]
+    async fn book(work: impl Future) -> Outcome {
+        work.await;
+        Ok(())
+    }
+    let keys = ["order:7", "seat:A1", "seat:A2"];
+    for lost in keys {
+        let ((recorder, _installed), locks) = (Recorder::install(), LockManager::in_memory());
+        let give_away = async { locks.faults().unwrap().give_to(lost, "other", TTL) };
+        locks.scope(book(give_away)).await.unwrap();
+        assert_reported(&recorder, &[("held_by_other", &keys.join(" "), None)]);
+        assert_eq!(warnings(&recorder)[0].field("key_count"), "3");
+    }
 }
