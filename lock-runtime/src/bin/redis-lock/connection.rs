@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use lock_runtime::__private::DEFAULT_PREFIX;
 use lock_runtime::{LockManager, Tls};
 
 use crate::failure::{EXIT_USAGE, Failure, report};
@@ -11,7 +12,6 @@ use crate::parse_duration;
 use crate::render::{printable, shell_quote};
 
 const DEFAULT_URL: &str = "redis://127.0.0.1:6379";
-const DEFAULT_PREFIX: &str = "lock:";
 
 #[derive(Args)]
 #[command(next_help_heading = "Connection")]
