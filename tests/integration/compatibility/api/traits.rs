@@ -12,8 +12,8 @@ use std::rc::Rc;
 use lock_runtime::{
     Credentials, Faults, FromLockError, HeldLock, Holder, Key, KeyFault, Lease, Listing, LockError,
     LockErrorBuilder, LockErrorKind, LockGuard, LockManager, LockManagerBuilder, LockRequest,
-    Locks, MAX_KEY_BYTES, MAX_KEYS, OnDrop, OnLost, OptionFault, ReleaseOutcome, Server, ServerRole,
-    Snapshot, StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology,
+    Locks, MAX_KEY_BYTES, MAX_KEYS, OnDrop, OnLost, OptionFault, ReleaseOutcome, Server,
+    ServerRole, Snapshot, StoreError, StoreErrorKind, StoredKind, StoredLock, Succeeded, Topology,
     TopologyKind, Unfinished, WaitingCall,
 };
 
