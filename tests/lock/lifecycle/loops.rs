@@ -315,7 +315,10 @@ async fn calls_finish_while_their_executor_blocks_the_runtime() {
 }
 
 /// `join_all` polls more callers than tokio's budget allows for (guarantee 10).
-#[tokio::test]
+///
+/// The clock is paused, because the next caller passes one that has not been polled for one and a half
+/// response timeouts, and a busy machine can stop the thread for that long.
+#[tokio::test(start_paused = true)]
 async fn callers_in_one_task_keep_their_order() {
     let locks = LockManager::in_memory();
     let served = Cell::new(0);
