@@ -61,7 +61,10 @@ async fn handle(message: String) {
             );
         }
         "delete the key" => assert!(server.del("lock:session").await),
-        "hang" => pending().await,
+        "delete the key and hang" => {
+            server.del("lock:session").await;
+            pending().await
+        }
         other => panic!("unknown message: {other}"),
     }
     service.handled.set(service.handled.get() + 1);
@@ -131,10 +134,11 @@ async fn loop_stops_within_a_few_messages_on_several_threads() {
     assert_stops_within_a_few_messages().await;
 }
 
+/// The message itself deletes the key, so the loop cannot stop before that message has started.
 #[tokio::test]
 async fn loop_stops_while_a_message_hangs() {
-    let (outcome, _) = run(serve, &["delete the key", "hang"]).await;
-    assert!(outcome.is_err());
+    let (outcome, handled) = run(serve, &["work", "delete the key and hang"]).await;
+    assert_eq!((outcome.is_err(), handled), (true, 1));
 }
 
 /// With a pinned `lost()` beside `inbox.recv()`, the first message would never get its lock.

@@ -69,19 +69,6 @@ async fn hold_at_least_retains_the_key_after_success_or_panic() {
 }
 
 #[redis_lock(
-    key = "req:<id>", ttl = "10s", hold_after_ok = "300ms", manager = locks,
-    on_cancel = release,
-    or_else = |error| Err(error.to_string())
-)]
-async fn request(locks: &LockManager, id: u64, succeeds: Option<bool>) -> Result<u64, String> {
-    match succeeds {
-        Some(true) => Ok(id),
-        Some(false) => Err("rejected by the body".to_owned()),
-        None => std::future::pending().await,
-    }
-}
-
-#[redis_lock(
     key = "req:<id>", ttl = "10s", hold_after_ok = "3s", manager = locks, release = background,
     or_else = |error| Err(error.to_string())
 )]
@@ -174,15 +161,25 @@ async fn cancelling_during_the_release_keeps_the_retention_period() {
 
 /// Covers guarantee 3 (no orphaned locks).
 #[tokio::test]
-async fn cancelled_call_can_be_retried_immediately() {
+async fn call_cancelled_with_on_cancel_release_can_be_retried_immediately() {
+    #[redis_lock(
+        key = "req", ttl = "10m", hold_after_ok = "10m", manager = locks, on_cancel = release
+    )]
+    async fn once(locks: &LockManager, body: impl Future<Output = ()>) -> Result<(), LockError> {
+        body.await;
+        Ok(())
+    }
     for backend in backends().await {
-        let call = request(&backend.locks, 5, None);
-        assert!(
-            tokio::time::timeout(Duration::from_millis(50), call)
-                .await
-                .is_err()
-        );
-        assert_eq!(request(&backend.locks, 5, Some(true)).await, Ok(5));
+        let (started, has_started) = tokio::sync::oneshot::channel();
+        let hang = async {
+            started.send(()).unwrap();
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = once(&backend.locks, hang) => panic!("the call has ended: {result:?}"),
+            _ = has_started => {}
+        }
+        once(&backend.locks, async {}).await.unwrap();
     }
 }
 

@@ -69,7 +69,8 @@ async fn paused_call_delays_the_next_waiter_by_one_reservation() {
         .iter()
         .filter(reserves)
         .map(|set| set.args[4].parse::<u32>());
-    assert!(lengths.sum::<Result<u32, _>>().unwrap() <= 900);
+    let reserved_for = lengths.sum::<Result<u32, _>>().unwrap();
+    assert!((1..=900).contains(&reserved_for), "{reserved_for} ms");
     three.proxies[1].pass();
     until_queued(&three.server, A, 2).await;
     release(guard).await;
