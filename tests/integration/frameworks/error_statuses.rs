@@ -75,6 +75,7 @@ handlers! {
     own_type_as_a_trait_object -> Box<dyn Succeeded + Send> = |code| Box::new(Reply(code));
     optional_own_type -> Option<Reply> = |code| (code != 200).then_some(Reply(code));
     optional_own_type_in_json -> Option<Json<Reply>> = |code| (code != 200).then_some(Json(Reply(code)));
+    own_type_in_an_option_in_json -> Json<Option<Reply>> = |code| Json((code != 200).then_some(Reply(code)));
     result_in_json -> Json<Result<(), u16>> = |code| Json(if code < 400 { Ok(()) } else { Err(code) });
     response -> Response = |code| status(code).into_response();
     response_after_headers -> (HeaderMap, Response) = |code| (HeaderMap::new(), status(code).into_response());
