@@ -171,7 +171,7 @@ impl LayerRenewal {
         let moved = moved.filter(|deadline| now < *lock(deadline));
         // Otherwise nothing would be sent, and the lease can stay in the metric of the ttl share.
         let is_needed = moved.is_some() || now + until_due < own;
-        let plan = RenewalPlan::of_layer(now, own, moved, leases.limit);
+        let plan = RenewalPlan::of_layer(now, own, moved);
         if is_needed && lease.stage() == Stage::Held {
             state.renewal = Renewal::start(lease, plan.clone());
         }
@@ -226,6 +226,7 @@ mod tests {
     use super::*;
     use crate::lock::renew;
     use crate::lock::tests::{MS, Scripted};
+    use crate::types::error::{StoreError, StoreErrorKind};
     use crate::util::clock::tests::ONE_CLOCK;
 
     /// Guarantee 5. The request is never dropped, as if it blocked its thread.
@@ -260,6 +261,17 @@ mod tests {
         let _added = LayerRenewal::new(&request, &lease, true);
         sleep(TimeLimit::default().get() * 2).await;
         assert!(lease.is_lost() && !request.leases.has_outlasted_a_lease());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_is_outlasted_although_its_last_renewal_failed() {
+        let (_, manager) = Scripted::start(&[]);
+        let lease = manager.granted(MS * 600);
+        let request = WebRequest::current_or_new(&manager.registry, TimeLimit(Some(MS * 300)));
+        let _added = LayerRenewal::new(&request, &lease, true);
+        lease.set_renewal_error(Some(StoreError::new(StoreErrorKind::Timeout, "no reply")));
+        sleep(MS * 600).await;
+        assert!(request.leases.has_outlasted_a_lease());
     }
 
     /// Guarantee 5.

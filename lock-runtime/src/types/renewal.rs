@@ -37,12 +37,7 @@ enum Limit {
     Call(Option<Instant>),
     /// The later of these times. It is not a `max_hold`, so it logs nothing, and rejects no nested
     /// call.
-    Layer {
-        own: Instant,
-        moved: Option<SharedDeadline>,
-        /// The user has raised `give_up_after`, so a hung request may not be reported for long.
-        is_long: bool,
-    },
+    Layer(Instant, Option<SharedDeadline>),
 }
 
 impl From<RenewPolicy> for RenewalPlan {
@@ -55,46 +50,37 @@ impl From<RenewPolicy> for RenewalPlan {
 }
 
 impl RenewalPlan {
-    /// Starts the web layer's renewal at `since`.
-    pub(crate) fn of_layer(
-        since: Instant,
-        own: Instant,
-        moved: Option<SharedDeadline>,
-        limit: TimeLimit,
-    ) -> Self {
-        let is_long = limit.get() > TimeLimit::DEFAULT;
-        let limit = Limit::Layer {
-            own,
-            moved,
-            is_long,
-        };
+    /// Starts the web layer's renewal at `since`. It lasts until the later of `own` and `moved`.
+    pub(crate) fn of_layer(since: Instant, own: Instant, moved: Option<SharedDeadline>) -> Self {
+        let limit = Limit::Layer(own, moved);
         Self { since, limit }
     }
 
     pub(crate) fn is_of_layer(&self) -> bool {
-        matches!(self.limit, Limit::Layer { .. })
+        matches!(self.limit, Limit::Layer(..))
     }
 
     /// Returns the end of the user's `max_hold`.
     pub(crate) fn max_hold(&self) -> Option<Instant> {
         match self.limit {
             Limit::Call(end) => end,
-            Limit::Layer { .. } => None,
+            Limit::Layer(..) => None,
         }
     }
 
-    /// Returns `true` if only the warning `still_held` would reveal a body that hangs.
+    /// Returns `true` if only the warning `still_held` would reveal a body that hangs. Within its
+    /// default limit, the layer ends the renewal soon anyway.
     pub(crate) fn hides_a_hang(&self) -> bool {
         match self.limit {
             Limit::Call(end) => end.is_none(),
-            Limit::Layer { is_long, .. } => is_long,
+            Limit::Layer(..) => !self.is_over(Instant::now() + TimeLimit::DEFAULT),
         }
     }
 
     fn end(&self) -> Option<Instant> {
         match &self.limit {
             Limit::Call(end) => *end,
-            Limit::Layer { own, moved, .. } => moved.as_deref().map(|it| *lock(it)).max(Some(*own)),
+            Limit::Layer(own, moved) => moved.as_deref().map(|it| *lock(it)).max(Some(*own)),
         }
     }
 

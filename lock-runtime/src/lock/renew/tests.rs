@@ -121,7 +121,7 @@ async fn layer_reports_a_lease_as_still_held_only_if_its_limit_was_raised() {
     for (limit, events) in [(None, 0), (Some(Duration::MAX), 1)] {
         let lease = Arc::<Refusing>::default().lease(TTL);
         let (now, limit) = (Instant::now(), TimeLimit(limit));
-        let plan = RenewalPlan::of_layer(now, now + limit.get(), None, limit);
+        let plan = RenewalPlan::of_layer(now, now + limit.get(), None);
         let (_renewal, mut batch) = due_after(&lease, plan, TTL * 10).await;
         let extended = Extended {
             answers: vec![Ok(true)],

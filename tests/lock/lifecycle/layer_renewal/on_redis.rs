@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use lock_runtime::{LockGuard, lock_key};
 use tests::locks::{behind_a_proxy, expect_busy, hold, lock_exclusive, two_processes};
 use tests::process::ran_in_separate_process;
-use tests::proxy::Flow;
+use tests::proxy::{Fault, Flow};
 use tests::{PATIENCE, eventually};
 
 use super::*;
@@ -110,16 +110,16 @@ async fn request_that_is_given_up_late_logs_no_max_hold() {
     }
     let recorder = tests::events::global().for_key("lock:order");
     let (_server, locks, _) = two_processes().await;
-    let layer = locks.layer().finish_on_cancel().give_up_after(secs(1));
+    let layer = locks.layer().finish_on_cancel().give_up_after(secs(2));
     let (begin, started) = oneshot::channel();
     let (resume, resumed) = oneshot::channel();
     let work = async {
         begin.send(()).unwrap();
         resumed.await.unwrap();
-        std::thread::sleep(secs(3));
+        std::thread::sleep(secs(4));
         pending().await
     };
-    drop(start(layer.protect(locked(secs(1), work)), started).await);
+    drop(start(layer.protect(locked(secs(3), work)), started).await);
     resume.send(()).unwrap();
     (recorder.wait_for(|it| it.field("outcome") == "request_unfinished")).await;
     let events = recorder.events();
@@ -137,28 +137,51 @@ async fn fast_request_sends_two_commands() {
     assert_eq!(proxy.take_commands().len(), 40, "a SET and an EVALSHA each");
 }
 
-/// Each call ends before the reply to its renewal arrives.
-#[tokio::test]
-async fn short_nested_calls_with_renew_do_not_each_send_a_command() {
+/// Makes nested calls of 5 ms with `renew` for `time`. Returns how long that took.
+async fn make_short_calls(time: Duration) -> Duration {
     #[redis_lock(key = "order", ttl = "100ms", renew)]
     async fn step() -> Outcome {
         sleep(Duration::from_millis(5)).await;
         Ok(())
     }
+    let began = Instant::now();
+    while began.elapsed() < time {
+        step().await.unwrap();
+    }
+    began.elapsed()
+}
+
+/// Each call ends before the reply to its renewal arrives.
+#[tokio::test]
+async fn short_nested_calls_with_renew_do_not_each_send_a_command() {
     let (_server, proxy, locks, _) = behind_a_proxy().await;
     proxy.replies(Flow::Delay(Duration::from_millis(20)));
-    drop(proxy.take_commands());
-    let began = Instant::now();
     let steps = async move {
-        while began.elapsed() < SHORT_TTL * 5 / 4 {
-            step().await?;
-        }
+        drop(proxy.take_commands());
+        let time = make_short_calls(SHORT_TTL * 5 / 4).await;
+        // After a slow reply, a period can have a retry.
+        let most = 3 * time.as_millis() / (SHORT_TTL / 4).as_millis();
+        assert!(proxy.take_commands().len() as u128 <= most);
         Ok(())
     };
     let layer = locks.layer().finish_on_cancel();
     layer.protect(locked(SHORT_TTL, steps)).await.unwrap();
-    // The next call's renewal can be due before that reply, so each period may have a few.
-    let periods = began.elapsed().div_duration_f64(SHORT_TTL / 4);
-    let commands = u32::try_from(proxy.take_commands().len()).unwrap();
-    assert!(f64::from(commands) <= 2.0 + 3.0 * periods, "{commands}");
+}
+
+/// Guarantee 13: a rejected renewal is retried every 100 ms, and not by each call.
+#[tokio::test]
+async fn short_nested_calls_with_renew_do_not_each_retry_a_rejected_renewal() {
+    let (_server, proxy, locks, _) = behind_a_proxy().await;
+    let steps = async move {
+        proxy.every("EVALSHA", Fault::error("ERR rejected"));
+        proxy.wait_for("EVALSHA").await;
+        drop(proxy.take_commands());
+        let time = make_short_calls(secs(1)).await;
+        let commands = proxy.take_commands().len();
+        assert!(commands as u128 <= time.as_millis() / 100 + 3, "{commands}");
+        proxy.clear_faults();
+        Ok(())
+    };
+    let layer = locks.layer().finish_on_cancel();
+    layer.protect(locked(2 * SHORT_TTL, steps)).await.unwrap();
 }
