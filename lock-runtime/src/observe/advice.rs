@@ -30,13 +30,12 @@ pub(super) const LAYER_ADVICE: &str = "`finish_on_cancel()` cannot prevent a can
      timeout middleware outside it, and check the handler for `timeout`, `select!` and `try_join`";
 
 const ADD_LAYER: &str = "To let the work finish and free the key, add `locks.layer().finish_on_cancel()` to a web service";
-const RENEW: &str = "Work that can then outlast its ttl also needs `max_hold`";
 const JOIN_ALL: &str =
     "Replace `try_join` with `join_all`, because a retried `try_join` can stay `Busy`";
 const LET_OUTER_FINISH: &str = "The locked function or request around it was dropped, so let that one finish, unless it is an endless loop";
 const RELEASE_GUARD: &str = "The usual cause is a `?` or `return` between `acquire` and `release`. Call \
      `release().await` wherever the writes have ended, but not after a `timeout` or `select!` has cut one off. Or use \
-     `run`, which releases after `?`, with any such timeout around it";
+     `run`, which releases after `?`, if each write is awaited to its end or is safe to land late";
 
 impl StoppedWork {
     pub(super) fn cause(self, context: DropContext) -> String {
@@ -63,18 +62,19 @@ impl StoppedWork {
         };
         let (finish, release) = if site.has_template() {
             (
-                "write `on_cancel = finish` on this function (with owned arguments, and `self: Arc<Self>` instead of `&self`)",
+                "write `on_cancel = finish` on this function (with owned arguments, and `self: Arc<Self>` instead of `&self`), \
+                 with `max_hold` if its work has no time limit",
                 "If the body writes nothing, write `on_cancel = release`",
             )
         } else {
             (
-                "pass the whole call, including its lock, to the layer's `protect`",
+                "pass the whole call, including its lock, to the layer's `protect`, with a `give_up_after` that outlasts it",
                 "If nothing is written under this lock, add `release_on_cancel()`",
             )
         };
         match (self, context) {
             (Self::Call, Alone) => format!(
-                ". {ADD_LAYER}. Elsewhere, {finish}, unless it is an endless loop. {RENEW}. {JOIN_ALL}. {release}"
+                ". {ADD_LAYER}. Elsewhere, {finish}, unless it is an endless loop. {JOIN_ALL}. {release}"
             ),
             (Self::Call, InsideLayer) if site.has_template() => {
                 format!(". {LAYER_ADVICE}. {JOIN_ALL}. Or {finish}, unless it is an endless loop")

@@ -250,15 +250,15 @@ async fn advice_names_only_what_the_caller_can_write() {
     let names = [
         "`on_cancel = finish`",
         "`on_cancel = release`",
+        "`max_hold`",
         "`protect`",
         "`release_on_cancel()`",
+        "`give_up_after`",
     ];
     let mentions = |event: &Event| names.map(|name| event.message.contains(name));
     let found: Vec<_> = warnings(&recorder).iter().map(mentions).collect();
-    assert_eq!(
-        found,
-        [[true, true, false, false], [false, false, true, true]]
-    );
+    let of_attribute = [true, true, true, false, false, false];
+    assert_eq!(found, [of_attribute, of_attribute.map(|it| !it)]);
 }
 
 #[tokio::test(start_paused = true)]
