@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the manual's queue recipe on Redis with RabbitMQ, NATS JetStream and librdkafka's mock Kafka cluster. The services are
-# copied from the README and the manual into a project outside the workspace, so that nothing else builds the brokers' clients.
+# copied from an example and the manual into a project outside the workspace, so that nothing else builds the brokers' clients.
 #
 # Usage: tests/checks/brokers.sh [TEST_ARGUMENT...], such as kafka or --show-output
 # Requires redis-server, make, a C++ compiler, Python, micromamba and access to the registry. Installs RabbitMQ from
@@ -84,9 +84,9 @@ lapin = { version = "4", default-features = false, features = ["tokio"] }
 lock-runtime = { path = "$root/lock-runtime", features = ["axum"] }
 rdkafka = { version = "0.40", default-features = false, features = ["tokio"] }
 thiserror = "2"
-tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "time"] }
+tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "sync", "time"] }
 tracing-subscriber = "0.3"
-$(grep -E '^(anyhow|futures-util|tokio-util) = ' "$manual/recipes.md")
+$(grep -E '^(anyhow|futures-util|tokio-util|tower-http) = ' "$manual/recipes.md")
 
 [dev-dependencies]
 tests = { path = "$root/tests", default-features = false }
@@ -108,7 +108,7 @@ edit() {
 subscribe='let mut queue = shop::Queue::subscribe().await?;'
 
 # write_service NAME: follows "Running beside a web server", with the client that the name starts with. Only the
-# addresses and the visibility of the recipes' functions change.
+# address and the visibility of the recipes' functions change.
 write_service() {
     local folder=$project/src/bin/$1
     mkdir -p "$folder"
@@ -121,13 +121,12 @@ write_service() {
         echo '} mod leader { use crate::shop::Node;'
         code_block 'fn run_node' "$manual/consumers.md"
         echo '}'
-        code_block 'axum::serve' README.md | sed '/axum::serve/,$d'
+        sed -e '/^\/\/!/d' -e '/let listener = /q' examples/web_service.rs
         echo "let node = shop::Node; $subscribe"
         code_block 'axum::serve' "$manual/consumers.md"
         echo '}'
     } >"$folder/main.rs"
     edit "$1/main.rs" 's/^async fn consume/pub &/; s/^async fn run_node/pub &/'
-    edit "$1/main.rs" 's|"redis://127.0.0.1:6379"|\&std::env::var("REDIS_URL")?|'
     edit "$1/main.rs" 's/127.0.0.1:3000/127.0.0.1:0/'
 }
 

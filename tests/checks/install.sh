@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the crate as the README says, outside the checkout, and runs the README's two programs on a temporary Redis server:
+# Installs the crate as the README says, outside the checkout, and runs its program and the example `web_service` on a temporary Redis server:
 #
 # - from a git URL, in an existing project whose lock file has older versions of shared dependencies;
 # - from the packages that would be published.
@@ -42,20 +42,26 @@ start_redis() {
     fail "redis-server did not start: $(cat "$scratch/redis.log")"
 }
 
-# readme_block LANGUAGE [N]: prints the README's Nth code block in that language, by default the first.
+# readme_block LANGUAGE: prints the README's first code block in that language.
 readme_block() {
-    awk -v language="$1" -v wanted="${2:-1}" '
-        /^```/ { is_wanted = index($0, "```" language) == 1 && ++seen == wanted; next }
+    awk -v language="$1" '
+        /^```/ { is_wanted = index($0, "```" language) == 1 && ++seen == 1; next }
         is_wanted' "$root/README.md"
 }
 
-# new_project NAME: creates a project with the README's programs and no dependencies, and enters it.
+# crates_of TEXT: prints the dependencies in the row of the examples' table that contains the text.
+crates_of() {
+    grep -F "| $1" "$root/examples/README.md" | cut -d '|' -f 4 | tr '`' '\n' | grep ' = ' ||
+        fail "examples/README.md has no row for $1."
+}
+
+# new_project NAME: creates a project with both programs and no dependencies, and enters it.
 new_project() {
     mkdir -p "$scratch/$1/src/bin"
     cd "$scratch/$1"
     printf '[package]\nname = "%s"\nedition = "2024"\n\n' "$1" >Cargo.toml
-    readme_block rust 1 | sed "s/127.0.0.1:6379/127.0.0.1:$port/" >"src/bin/$1-opening.rs"
-    readme_block rust 2 | sed -e "s/127.0.0.1:6379/127.0.0.1:$port/" -e "s/127.0.0.1:3000/127.0.0.1:$((port + 100))/" >src/main.rs
+    readme_block rust | sed "s/127.0.0.1:6379/127.0.0.1:$port/" >"src/bin/$1-opening.rs"
+    cp "$root/examples/web_service.rs" src/main.rs
 }
 
 run_example() {
@@ -66,19 +72,20 @@ run_example() {
 
     # The web service's dependencies replace those of the opening program.
     {
-        sed '/^\[patch/,$d' Cargo.toml | grep -vxFf <(readme_block toml 1 | grep ' = ')
-        readme_block toml 2 | grep ' = '
+        sed '/^\[patch/,$d' Cargo.toml | grep -vxFf <(readme_block toml | grep ' = ')
+        crates_of "Every example"
+        crates_of "[\`web_service\`]"
         sed -n '/^\[patch/,$p' Cargo.toml
     } >Cargo.toml.new
     mv Cargo.toml.new Cargo.toml
     cargo build --quiet --bin "${PWD##*/}"
-    "$CARGO_TARGET_DIR/debug/${PWD##*/}" &
+    REDIS_URL="redis://127.0.0.1:$port" ADDRESS="127.0.0.1:$((port + 100))" "$CARGO_TARGET_DIR/debug/${PWD##*/}" &
     service=$!
     output=$(curl --silent --noproxy '*' --retry 10 --retry-connrefused --retry-delay 1 -X POST "127.0.0.1:$((port + 100))/orders/123/pay")
     kill "$service"
     wait "$service" || true
     service=
-    [ "$output" = "paid order 123" ] || fail "The example responded with: $output"
+    [ "$output" = paid ] || fail "The example responded with: $output"
 }
 
 from_git() {
@@ -114,12 +121,6 @@ from_packages() {
     run_example
 }
 
-# crates_of TEXT: prints the dependencies in the row of the examples' table that contains the text.
-crates_of() {
-    grep -F "| $1" "$root/examples/README.md" | cut -d '|' -f 4 | tr '`' '\n' | grep ' = ' ||
-        fail "examples/README.md has no row for $1."
-}
-
 # Uses the packages that `from_packages` has unpacked. The copies form one workspace, so that their dependencies are built once.
 copied_examples() {
     local file name
@@ -145,6 +146,8 @@ copied_examples() {
     for name in copies/*; do
         # The workspace has combined the features of all copies, which would hide one that a row lacks.
         cargo check --quiet -p "${name##*/}"
+        # This one serves until it is stopped, so `run_example` has run it.
+        [ "$name" != copies/web_service ] || continue
         file=$CARGO_TARGET_DIR/debug/${name##*/}
         env -u REDIS_URL "$file" >log 2>&1 || fail "$name failed in memory: $(cat log)"
         # The second run finds any keys that the first has left.
@@ -156,8 +159,8 @@ copied_examples() {
 
 start_redis
 from_git
-echo "The README's programs run from a git URL."
+echo "Both programs run from a git URL."
 from_packages
-echo "The README's programs run from the packages."
+echo "Both programs run from the packages."
 copied_examples
-echo "A copy of each example runs in memory and on Redis."
+echo "A copy of each other example runs in memory and on Redis."

@@ -1,21 +1,20 @@
-//! Checks the manual: links resolve, commands exist, examples are tested, and the README's example
+//! Checks the manual: links resolve, commands exist, examples are tested, and the README's code
 //! runs outside the workspace. The examples are compiled as doctests of the harness.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tests::monitor::{Executed, Monitor};
 use tests::process::{ONE_TEST_PASSED, Process};
 use tests::server::RedisServer;
-use tests::{PATIENCE, TempDir, eventually, temp_dir};
+use tests::{PATIENCE, TempDir, temp_dir};
 
 mod guide;
 mod service;
 mod two_instances;
+mod upgrade_steps;
+mod web_service;
 
 const REFERENCE: &str = "lock-runtime/docs/redis_lock.md";
 const TESTING: &str = "lock-runtime/docs/testing.md";
@@ -286,6 +285,25 @@ fn readmes_have_the_same_code() {
     assert_eq!(code_of(&format!("{MANUAL}/crate.md"))[0], readme[0]);
 }
 
+/// Returns the options of the attribute on a page's last function of this name, without comments.
+fn options_of(path: &str, function: &str) -> Vec<String> {
+    let code = code_of(path).concat().join("\n");
+    let (before, _) = code
+        .rsplit_once(&format!("\nasync fn {function}("))
+        .unwrap_or_else(|| panic!("{path} has no function {function}"));
+    let (_, options) = before.rsplit_once("#[redis_lock(").unwrap();
+    let words = options.split_whitespace().filter(|word| *word != "//");
+    words.map(str::to_owned).collect()
+}
+
+#[test]
+fn readme_has_the_options_of_the_guide() {
+    for function in ["pay", "reserve", "remind_all"] {
+        let of_guide = options_of(&format!("{MANUAL}/guide.md"), function);
+        assert_eq!(options_of("README.md", function), of_guide, "{function}");
+    }
+}
+
 /// A page hides the end of a wider line, which often holds an option or a safety comment.
 #[test]
 fn code_blocks_fit_the_page() {
@@ -553,61 +571,6 @@ impl Drop for ExternalCrate {
     }
 }
 
-/// The README's program, running on its own Redis server.
-struct ReadmeService {
-    process: Process,
-    address: SocketAddr,
-    server: RedisServer,
-    shop: ExternalCrate,
-}
-
-impl ReadmeService {
-    /// Builds and starts the program. `adapt` can edit its source.
-    async fn start(name: &str, edition: &str, adapt: impl FnOnce(String) -> String) -> Self {
-        let shop = ExternalCrate::new(name, edition, &block_containing("README.md", "axum = "));
-        Self::start_in(shop, adapt).await
-    }
-
-    async fn start_in(shop: ExternalCrate, adapt: impl FnOnce(String) -> String) -> Self {
-        let server = RedisServer::start().await;
-        let address = SocketAddr::from(([127, 0, 0, 1], tests::free_port()));
-        let example = block_containing("README.md", "axum::serve")
-            .replace("redis://127.0.0.1:6379", &server.url())
-            .replace("127.0.0.1:3000", &address.to_string());
-        shop.write("src/main.rs", &adapt(example));
-        shop.cargo("build").await;
-        let process = shop.spawn();
-        let service = Self {
-            process,
-            address,
-            server,
-            shop,
-        };
-        service.wait_until_listening(true).await;
-        service
-    }
-
-    /// Starts the program again, with no keys in Redis.
-    async fn restart(&mut self) {
-        self.process.kill();
-        self.server.call::<()>(&["FLUSHALL"]).await;
-        self.process = self.shop.spawn();
-        self.wait_until_listening(true).await;
-    }
-
-    fn signal(&self, signal: Signal) {
-        let id = Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
-        kill_process(id, signal).unwrap();
-    }
-
-    async fn wait_until_listening(&self, is_listening: bool) {
-        eventually("the port opens or closes", PATIENCE, async || {
-            tokio::net::TcpStream::connect(self.address).await.is_ok() == is_listening
-        })
-        .await;
-    }
-}
-
 #[tokio::test]
 async fn opening_program_runs_outside_the_workspace() {
     let server = RedisServer::start().await;
@@ -624,95 +587,6 @@ async fn opening_program_runs_outside_the_workspace() {
     let second = shop.spawn();
     second.wait_for_line("Busy").await;
     assert!(!second.wait(PATIENCE).await.success());
-}
-
-/// The handler gets a payment that ends when the test writes a line.
-#[tokio::test]
-async fn readme_example_finishes_a_payment_after_sigterm_outside_the_workspace() {
-    const PAYMENT: &str = r#"
-        println!("charged");
-        tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await.unwrap();
-        set_paid(order_id).await?;
-        println!("recorded");"#;
-    let service = ReadmeService::start("sigterm", "2024", |example| {
-        example.replace("set_paid(order_id).await?;", PAYMENT)
-    });
-    let service = service.await;
-    tokio::select! {
-        () = crate::frameworks::send_until_reset(service.address, "/orders/7/pay") => {}
-        _ = service.process.wait_for_line("charged") => {}
-    }
-    service.process.terminate();
-    service.wait_until_listening(false).await;
-    assert!(service.server.exists("lock:order:7").await);
-    service.process.write_line("");
-    service.process.wait_for_line("recorded").await;
-    assert!(service.process.wait(PATIENCE).await.success());
-    assert!(!service.server.exists("lock:order:7").await);
-}
-
-/// Guarantee 1. The test is the payment gateway, which has received a charge and never replies.
-#[tokio::test]
-async fn readme_example_keeps_the_lock_of_a_payment_that_the_exit_cuts_off_outside_the_workspace() {
-    const PLACEHOLDER: &str =
-        "async fn charge(_order_id: u64) -> Result<(), AppError> {\n    Ok(())\n}";
-    let gateway = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let charge = format!(
-        r#"async fn charge(_order_id: u64) -> Result<(), AppError> {{
-            tokio::net::TcpStream::connect("{}").await.unwrap().readable().await.unwrap();
-            Ok(())
-        }}"#,
-        gateway.local_addr().unwrap()
-    );
-    let adapt = |example: String| example.replace(PLACEHOLDER, &charge);
-    let service = ReadmeService::start("cut-off", "2024", adapt).await;
-    let _charge = tokio::select! {
-        () = crate::frameworks::send_until_reset(service.address, "/orders/7/pay") => unreachable!(),
-        charge = tests::clock::timeout(PATIENCE, gateway.accept()) => {
-            charge.expect("the gateway receives a charge").unwrap()
-        }
-    };
-    let token = service.server.get("lock:order:7").await.unwrap();
-    service.process.terminate();
-    service.process.wait_for_line("Error: Unfinished").await;
-    assert_eq!(service.process.wait(PATIENCE).await.code(), Some(1));
-    crate::shutdown::assert_left_to_expire(&service.server, "order:7", &token).await;
-}
-
-#[tokio::test]
-async fn readme_example_runs_outside_the_workspace() {
-    for edition in ["2021", "2024"] {
-        let readme = ReadmeService::start("readme", edition, |example| example).await;
-        let (service, address, server) = (&readme.process, readme.address, &readme.server);
-        let pay = async |id: u64| {
-            crate::frameworks::send(address, "POST", &format!("/orders/{id}/pay"), "").await
-        };
-
-        let monitor = Monitor::attach(server);
-        assert_eq!(pay(123).await, (200, "paid order 123".to_owned()));
-        let uses_the_key =
-            |command: &&Executed| command.args.contains(&"lock:order:123".to_owned());
-        let wire = monitor.wire().await;
-        let names: Vec<_> = wire
-            .iter()
-            .filter(uses_the_key)
-            .map(|command| &*command.args[0])
-            .collect();
-        assert_eq!(names, ["SET", "EVALSHA"]);
-
-        assert_eq!(pay(0).await.0, 404);
-        server.set_px("lock:order:123", "another", 60_000).await;
-        assert_eq!(pay(123).await.0, 409);
-        // Redis rejects every write, and the example's subscriber prints the warning.
-        server
-            .call::<()>(&["CONFIG", "SET", "maxmemory", "1"])
-            .await;
-        assert_eq!(pay(124).await.0, 503);
-        service.wait_for_line("outcome=\"unavailable\"").await;
-
-        readme.signal(Signal::INT);
-        assert!(service.wait(PATIENCE).await.success());
-    }
 }
 
 /// Doctests do not run `#[tokio::test]` functions, so the example in `testing.md` is run in a

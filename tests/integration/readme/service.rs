@@ -1,4 +1,4 @@
-//! Builds one service from the README's program and the manual's recipes, as a reader would.
+//! Builds one service from the example `web_service` and the manual's recipes, as a reader would.
 //!
 //! The code and the dependencies come from the pages. The files in `service/` are the reader's own
 //! part: the names that the recipes leave open, and the code that calls the recipes.
@@ -6,9 +6,10 @@
 use rustix::process::Signal;
 use tests::PATIENCE;
 
+use super::web_service::{WebService, dependencies};
 use super::{
-    ExternalCrate, MANUAL, ReadmeService, block_containing, blocks, framework_recipes,
-    postgres_recipe, read, workspace,
+    ExternalCrate, MANUAL, block_containing, blocks, framework_recipes, postgres_recipe, read,
+    workspace,
 };
 use crate::frameworks::{send, send_until_reset};
 
@@ -106,7 +107,7 @@ fn recipe_modules() -> String {
     modules.join("\n")
 }
 
-async fn start() -> ReadmeService {
+async fn start() -> WebService {
     let more = block_containing(&format!("{MANUAL}/recipes.md"), "anyhow = ");
     // Only `.ci/long postgres` builds sqlx.
     let more = more.replace("\nsqlx = ", "\n# sqlx = ");
@@ -116,11 +117,7 @@ async fn start() -> ReadmeService {
     let attributes = workspace().join("tests/attribute/attributes");
     let more = format!("{more}\nattributes.path = '{}'", attributes.display());
     // The other tests compile the recipes in edition 2024.
-    let shop = ExternalCrate::new(
-        "service",
-        "2021",
-        &(block_containing("README.md", "axum = ") + "\n" + &more),
-    );
+    let shop = ExternalCrate::new("service", "2021", &dependencies(&more));
     for file in ["callers.rs", "shop.rs"] {
         shop.write(
             &format!("src/{file}"),
@@ -128,7 +125,7 @@ async fn start() -> ReadmeService {
         );
     }
     let add_recipes = |program: String| {
-        let (start, _) = program.split_once("axum::serve").unwrap();
+        let (start, _) = program.split_once("let (stop_server").unwrap();
         let start = start
             .replace("Router::new()", "callers::routes(locks)")
             .replace("#[cfg(unix)]", START_OF_MAIN);
@@ -136,10 +133,10 @@ async fn start() -> ReadmeService {
         let last = "let node = shop::Node::default(); let mut queue = shop::Queue::default();";
         [&start, last, &end_of_main(), "}", own, &recipe_modules()].join("\n")
     };
-    ReadmeService::start_in(shop, add_recipes).await
+    WebService::start_in(shop, add_recipes).await
 }
 
-fn count(service: &ReadmeService, text: &str) -> usize {
+fn count(service: &WebService, text: &str) -> usize {
     service
         .process
         .lines()
@@ -148,7 +145,7 @@ fn count(service: &ReadmeService, text: &str) -> usize {
         .count()
 }
 
-async fn assert_background_work_runs(service: &ReadmeService) {
+async fn assert_background_work_runs(service: &WebService) {
     assert_eq!(
         service.process.wait_for_line("jobs: ").await,
         "jobs: Ok(())"
@@ -169,7 +166,7 @@ async fn assert_background_work_runs(service: &ReadmeService) {
     assert_eq!(count(service, "acknowledged 2"), 2);
 }
 
-async fn assert_requests_work(service: &ReadmeService) {
+async fn assert_requests_work(service: &WebService) {
     let post = async |path: &str| send(service.address, "POST", path, "").await;
     assert_eq!(post("/orders/7/pay").await.0, 200);
     for (prefix, id) in [("alone", 1), ("locked", 2)] {
@@ -201,7 +198,7 @@ async fn assert_requests_work(service: &ReadmeService) {
 
 /// Guarantee 4: a client is told to retry only if that repeats no work. Each body is compared in
 /// full, so it cannot contain the key.
-async fn assert_errors_are_serialized(service: &ReadmeService) {
+async fn assert_errors_are_serialized(service: &WebService) {
     let post = async |path: &str| send(service.address, "POST", path, "").await;
     let error = |status: u16, retry_after: &str| {
         let body = format!(r#"{{"Lock":{{"status":{status},"retry_after":{retry_after}}}}}"#);
@@ -220,7 +217,7 @@ async fn assert_errors_are_serialized(service: &ReadmeService) {
 }
 
 /// Sends `signal` during a message, and during a payment whose client has left.
-async fn assert_stops_cleanly(service: &ReadmeService, signal: Signal) {
+async fn assert_stops_cleanly(service: &WebService, signal: Signal) {
     let process = &service.process;
     tokio::select! {
         () = send_until_reset(service.address, "/alone/payment/slow") => {}
@@ -229,7 +226,7 @@ async fn assert_stops_cleanly(service: &ReadmeService, signal: Signal) {
     process.write_line("deliver");
     process.wait_for_line("shipping 3").await;
     service.signal(signal);
-    service.wait_until_listening(false).await;
+    service.wait_until_closed().await;
     process.write_line("finish");
 
     assert!(

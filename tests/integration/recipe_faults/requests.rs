@@ -23,24 +23,25 @@ const PAYMENT_EXCEPTIONS: [(Event, Verdict); 6] = [
 mod handler {
     use std::time::Duration;
 
-    use axum::http::{Request, header};
+    use axum::http::{Request, StatusCode, header};
     use axum::{Router, extract::Path, routing::post};
     use lock_runtime::{LockError as AppError, LockManager, redis_lock};
     use tower::ServiceExt as _;
+    use tower_http::timeout::TimeoutLayer;
 
     use super::*;
 
     include!("../recipes/handler.rs");
 
-    async fn is_paid(_order_id: u64) -> Result<bool, AppError> {
-        Ok(ledger().has("paid"))
+    async fn set_charging(_id: i64) -> Result<Option<String>, AppError> {
+        Ok((!ledger().has("paid")).then(String::new))
     }
 
-    async fn charge(_order_id: u64) -> Result<(), AppError> {
+    async fn charge(_id: i64, _idempotency_key: &str) -> Result<(), AppError> {
         work().await
     }
 
-    async fn set_paid(_order_id: u64) -> Result<(), AppError> {
+    async fn set_paid(_id: i64) -> Result<(), AppError> {
         ledger().record("paid");
         Ok(())
     }

@@ -63,9 +63,7 @@ async fn send(routes: Router, path: &str) -> u16 {
 
 /// Sends a request to a handler under the layer, as the examples configure it.
 async fn send_protected(routes: Router, locks: &LockManager) -> u16 {
-    let layer = locks.layer().finish_on_cancel();
-    let layer = layer.give_up_after(Duration::from_secs(GIVE_UP_AFTER));
-    send(routes.layer(layer), "/7").await
+    send(routes.layer(locks.layer().finish_on_cancel()), "/7").await
 }
 
 /// Makes a call whose work stalls, and whose caller waits for `patience` seconds. A retry arrives
@@ -113,29 +111,41 @@ async fn assert_stall(retry_succeeds: u64, effects: u32, call: impl AsyncFn(&Loc
 }
 
 /// Asserts that hung work keeps its key until `max_hold`, and for at most one more ttl.
-async fn assert_hang_ends_after_max_hold(patience: u64, call: impl AsyncFn(&LockManager) -> u16) {
-    let outcome = run((Stall::BeforeEffect, HANG), patience, call).await;
+async fn assert_hang_ends_after_max_hold(call: impl AsyncFn(&LockManager) -> u16) {
+    let outcome = run((Stall::BeforeEffect, HANG), CALLER_LEAVES, call).await;
     let expected = MAX_HOLD..=MAX_HOLD + TTL;
+    assert!(expected.contains(&outcome.retry_succeeds), "{outcome:?}");
+}
+
+/// Asserts that a hung request whose client stays keeps its key until the layer's time limit, and for
+/// at most one more ttl.
+async fn assert_hang_ends_after_the_layers_limit(call: impl AsyncFn(&LockManager) -> u16) {
+    let outcome = run((Stall::BeforeEffect, HANG), HANG, call).await;
+    let expected = GIVE_UP_AFTER..=GIVE_UP_AFTER + TTL;
     assert!(expected.contains(&outcome.retry_succeeds), "{outcome:?}");
 }
 
 /// `requests.rs` checks that this handler and `pay_once` match the manual.
 mod readme {
+    use tower_http::timeout::TimeoutLayer;
+
     use super::*;
 
     type AppError = LockError;
 
+    const TIMEOUT: u64 = 10;
+
     include!("../recipes/handler.rs");
 
-    async fn is_paid(_order_id: u64) -> Result<bool, AppError> {
-        Ok(IS_PAID.get())
+    async fn set_charging(_id: i64) -> Result<Option<String>, AppError> {
+        Ok((!IS_PAID.get()).then(String::new))
     }
 
-    async fn charge(_order_id: u64) -> Result<(), AppError> {
+    async fn charge(_id: i64, _idempotency_key: &str) -> Result<(), AppError> {
         write().await
     }
 
-    async fn set_paid(_order_id: u64) -> Result<(), AppError> {
+    async fn set_paid(_id: i64) -> Result<(), AppError> {
         IS_PAID.set(true);
         Ok(())
     }
@@ -150,39 +160,20 @@ mod readme {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hung_request_frees_its_key_after_its_client_has_left() {
-        let outcome = run((Stall::BeforeEffect, HANG), CALLER_LEAVES, call).await;
-        // The last renewal was at most a third of the ttl before the request was dropped.
-        let dropped = CALLER_LEAVES + GIVE_UP_AFTER;
-        let expiry = dropped + TTL * 2 / 3..=dropped + TTL;
-        assert!(expiry.contains(&outcome.retry_succeeds), "{outcome:?}");
-        assert_eq!(outcome.effects, 1);
+    async fn stalled_request_charges_once_although_its_client_stays() {
+        let outcome = run((Stall::BeforeEffect, STALL), HANG, call).await;
+        assert_eq!((outcome.retry_succeeds, outcome.effects), (STALL, 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hung_request_frees_its_key_although_its_client_stays() {
-        assert_hang_ends_after_max_hold(HANG, call).await;
-    }
-
-    mod plain {
-        use super::*;
-
-        include!("controls/handler_without_renewal.rs");
-
-        async fn call(locks: &LockManager) -> u16 {
-            send(routes(locks), "/orders/7/pay").await
-        }
-
-        #[tokio::test(start_paused = true)]
-        async fn stalled_request_charges_once_after_its_client_has_left() {
-            assert_stall(STALL, 1, call).await;
-        }
-
-        /// This handler has no timeout, which is why the README gives it `max_hold`.
-        #[tokio::test(start_paused = true)]
-        async fn stalled_request_charges_twice_if_its_client_stays() {
-            let outcome = run((Stall::BeforeEffect, STALL), HANG, call).await;
-            assert_eq!((outcome.retry_succeeds, outcome.effects), (TTL, 2));
+    async fn hung_request_frees_its_key_whether_its_client_leaves_or_stays() {
+        for (patience, moved) in [(CALLER_LEAVES, CALLER_LEAVES), (HANG, TIMEOUT)] {
+            let outcome = run((Stall::BeforeEffect, HANG), patience, call).await;
+            // The last renewal was at most a third of the ttl before the request was dropped.
+            let dropped = moved + GIVE_UP_AFTER;
+            let expiry = dropped + TTL * 2 / 3..=dropped + TTL;
+            assert!(expiry.contains(&outcome.retry_succeeds), "{outcome:?}");
+            assert_eq!(outcome.effects, 1);
         }
     }
 }
@@ -205,7 +196,7 @@ mod duplicates {
     #[tokio::test(start_paused = true)]
     async fn hung_payment_frees_its_key() {
         let call = async |_: &_| status_of_payment(1, "7".to_owned()).await;
-        assert_hang_ends_after_max_hold(CALLER_LEAVES, call).await;
+        assert_hang_ends_after_max_hold(call).await;
     }
 
     mod control {
@@ -258,7 +249,7 @@ mod checkout {
         let routes = routes.with_state(Arc::new(Shop));
         let call = async |locks: &_| send_protected(routes.clone(), locks).await;
         assert_stall(STALL, 1, call).await;
-        assert_hang_ends_after_max_hold(HANG, call).await;
+        assert_hang_ends_after_the_layers_limit(call).await;
         let example = include_str!("../../../examples/checkout.rs");
         assert_documented(example, include_str!("../recipes/checkout.rs"));
     }
@@ -306,7 +297,7 @@ mod order_service {
                 status => status,
             };
             assert_stall(STALL, 2, call).await;
-            assert_hang_ends_after_max_hold(HANG, call).await;
+            assert_hang_ends_after_the_layers_limit(call).await;
         }
         let example = include_str!("../../../examples/order_service/main.rs");
         let code = example.lines().filter(|line| !line.contains("///"));
@@ -333,7 +324,7 @@ mod migration {
             Err(error) => panic!("{error}"),
         };
         assert_stall(STALL, 2, call).await;
-        assert_hang_ends_after_max_hold(CALLER_LEAVES, call).await;
+        assert_hang_ends_after_max_hold(call).await;
         let page = include_str!("../../../lock-runtime/docs/migrating.md");
         assert_documented(page, include_str!("../recipes/migration.rs"));
     }

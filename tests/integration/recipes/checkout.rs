@@ -1,5 +1,4 @@
-#[redis_lock(key = "order:<order_id>", ttl = "30s", max_hold = "2m",
-             or_else = lock_runtime::axum::refuse)]
+#[redis_lock(key = "order:<order_id>", ttl = "30s", or_else = lock_runtime::axum::refuse)]
 async fn checkout(State(shop): State<Arc<Shop>>, Path(order_id): Path<u64>) -> StatusCode {
     if let Err(error) = pay(&shop, order_id).await {
         eprintln!("the payment of order {order_id} may be half done: {error}");

@@ -1,10 +1,10 @@
-#[redis_lock(key = "order:<order_id>", ttl = "30s")]
-async fn pay(Path(order_id): Path<u64>) -> Result<String, AppError> {
-    charge(order_id).await?;
-    Ok(format!("paid order {order_id}"))
+#[redis_lock(key = "order:<id>", ttl = "30s")]
+async fn pay(Path(id): Path<i64>) -> Result<&'static str, AppError> {
+    charge(id, "").await?;
+    Ok("paid")
 }
 
 fn routes(locks: &LockManager) -> Router {
-    let app = Router::new().route("/orders/{order_id}/pay", post(pay));
+    let app = Router::new().route("/orders/{id}/pay", post(pay));
     app.layer(locks.layer().finish_on_cancel())
 }
