@@ -179,7 +179,7 @@ mod readme {
 }
 
 mod duplicates {
-    use super::{CALLER_LEAVES, STALL, TTL, assert_hang_ends_after_max_hold, assert_stall, write};
+    use super::{STALL, TTL, assert_hang_ends_after_max_hold, assert_stall, write};
 
     include!("../recipes/duplicates.rs");
 
