@@ -24,7 +24,8 @@ pub(super) fn dependencies(more: &str) -> String {
         .flat_map(|row| row.split('`'))
         .filter(|text| text.contains(" = "));
     let lines: BTreeSet<_> = listed.chain(more.lines()).collect();
-    format!("[dependencies]\n{}", Vec::from_iter(lines).join("\n"))
+    let lines: Vec<_> = lines.into_iter().collect();
+    format!("[dependencies]\n{}", lines.join("\n"))
 }
 
 /// The example, running on its own Redis server.
