@@ -14,7 +14,7 @@ const ITEMS: &[(&str, &str)] = &[
     ),
     ("FinishOnCancelLayer", "give_up_after protect"),
     ("FromLockError", ""),
-    ("IntoKey", ""),
+    ("IntoKey", "into_key"),
     ("Key", "as_str"),
     ("Lease", "is_lost lost()"),
     (
