@@ -25,8 +25,8 @@ pub(crate) fn check(output: TokenStream, errors: &mut Errors) {
                 {
                     let message = format!(
                         "`impl {name}` can hide an error status from `hold_after_ok`, which would count the failed work \
-                         as done: write the concrete type, such as axum's `Response` (from `.into_response()`) or \
-                         actix-web's `HttpResponse`"
+                         as done: write the concrete type, such as `Json<T>` where it fits, and otherwise axum's \
+                         `Response` (from `.into_response()`) or actix-web's `HttpResponse`"
                     );
                     errors.at(name.span(), message);
                 }
