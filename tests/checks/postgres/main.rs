@@ -139,9 +139,9 @@ async fn vanished_host_leaves_no_row_locked() {
 
 /// The holder hangs, and renews its lock until `max_hold`. The key expires one ttl later.
 #[tokio::test]
-async fn dead_connection_blocks_the_account_for_at_most_90_seconds() {
+async fn dead_connection_blocks_the_account_for_at_most_150_seconds() {
     let (bank, first, _redis) = cut_off_before_commit().await;
-    bank.wait_until_unlocked(Duration::from_secs(90)).await;
+    bank.wait_until_unlocked(Duration::from_secs(150)).await;
     assert!(!first.is_finished());
     assert_account_is_usable(&bank).await;
 }

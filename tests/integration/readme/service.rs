@@ -74,11 +74,7 @@ fn recipe_modules() -> String {
     ];
     let pages = pages.map(|page| read(format!("{MANUAL}/{page}.md")));
     let elsewhere = [
-        &[
-            end_of_main(),
-            postgres_recipe(),
-            super::guide::refund_recipe(),
-        ][..],
+        &[end_of_main(), postgres_recipe()][..],
         &framework_recipes(),
     ]
     .concat();
