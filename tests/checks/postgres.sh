@@ -7,13 +7,15 @@
 #   faults    Two instances of that program keep its promises under load and faults.
 #   recipes   The transaction and refund recipes.
 #   drivers   The transactions of the latest database drivers are recognized.
+#   bench     The program's throughput against a hand-written lock, in about two minutes. It runs only if it is named,
+#             and takes [PROFILE [PAIRS [SECONDS]]] instead of a filter. The defaults are `release 6 8`.
 #
 # `sections` alone, which .ci/run runs, takes its versions from postgres/guide.lock, so that no new release can break it.
 # The other commands use the latest releases of the crates that the workspace lacks. To update that file, run one of
 # them, and copy postgres/shop/Cargo.lock from the build directory.
 #
-# Requires Linux, redis-server, Python 3.11 and access to the registry. Installs PostgreSQL and curl if they are missing,
-# with apt or from conda-forge. Exits with 77 if a server is missing.
+# Requires Linux, redis-server, Python 3.11 and access to the registry. Installs PostgreSQL, curl and, for
+# `faults`, PgBouncer if they are missing, with apt or from conda-forge. Exits with 77 if a server is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 root=$PWD
@@ -22,15 +24,15 @@ source .ci/common.sh
 
 part=${1:-all}
 filter=("${@:2}")
-if [[ ! $part =~ ^(all|sections|faults|recipes|drivers)$ ]]; then
-    echo "Usage: $0 [sections|faults|recipes|drivers [FILTER]]" >&2
+if [[ ! $part =~ ^(all|sections|faults|recipes|drivers|bench)$ ]]; then
+    echo "Usage: $0 [sections|faults|recipes|drivers [FILTER]] | bench [PROFILE [PAIRS [SECONDS]]]" >&2
     exit 2
 fi
 
-# has_program NAME: also looks where Debian installs PostgreSQL.
+# has_program NAME: also looks where Debian installs PostgreSQL and PgBouncer.
 has_program() {
     local folder
-    for folder in /usr/lib/postgresql/*/bin; do
+    for folder in /usr/lib/postgresql/*/bin /usr/sbin; do
         PATH=$PATH:$folder
     done
     command -v "$1" >/dev/null
@@ -47,6 +49,10 @@ provide() {
 
 if ! command -v redis-server >/dev/null || ! provide initdb postgresql || ! provide curl curl; then
     echo "Install redis-server, PostgreSQL and curl."
+    exit "$skipped"
+fi
+if [[ $part =~ all|faults ]] && ! provide pgbouncer pgbouncer; then
+    echo "Install PgBouncer."
     exit "$skipped"
 fi
 
@@ -132,7 +138,7 @@ run_tests() {
 }
 
 check_guide() {
-    python3 -B tests/checks/postgres/guide_check.py "$project" "$1" "${filter[@]}"
+    PROJECT=$project python3 -B "tests/checks/postgres/guide_$1.py" "${filter[@]}"
 }
 
 check_recipes() {
@@ -143,7 +149,6 @@ check_recipes() {
         return 1
     fi
     code_block 'use sqlx::' "$page" >"$project/recipe.rs"
-    code_block 'fn refund' "$page" >"$project/refund.rs"
     code_block 'CREATE TABLE refunds' "$page" >"$project/refund.sql"
     run_tests --quiet --no-run
     start_redis
@@ -164,10 +169,17 @@ TOML
     run_tests --quiet -- "${filter[@]}"
 }
 
-new_project shop main.rs < <(code_block '[dependencies]' lock-runtime/docs/guide.md)
+guide_dependencies() {
+    code_block '[dependencies]' lock-runtime/docs/guide.md
+    # For the hand-written lock.
+    [ "$part" != bench ] || grep '^redis = ' Cargo.toml
+}
+
+new_project shop main.rs < <(guide_dependencies)
 [ "$part" != sections ] || cp tests/checks/postgres/guide.lock "$project/Cargo.lock"
 start_postgres
 if [[ $part =~ all|sections ]]; then check_guide sections; fi
 if [[ $part =~ all|faults ]]; then check_guide faults; fi
 if [[ $part =~ all|recipes ]]; then check_recipes; fi
 if [[ $part =~ all|drivers ]]; then check_drivers; fi
+if [ "$part" = bench ]; then check_guide bench; fi

@@ -4,20 +4,20 @@ import http.client
 import itertools
 import os
 import random
-import select
+import re
+import secrets
 import socket
 import subprocess
 import tempfile
-import threading
 import time
-from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import guide_page
+from guide_provider import Provider, Reply
 
 # Longer than two pauses of the guide's schedule.
 PATIENCE = 150
@@ -25,12 +25,17 @@ PATIENCE = 150
 HOST = f"127.77.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
 PORTS = itertools.count(20_000)
 DATABASES = itertools.count()
-# A call that is older than this may have reached the program's timeout of 5 s.
-LIVE_SECONDS = 4
+# An instance sends this command after its sweep. The same command in a script retains the key.
+TRIES_THE_JOB = r'(?<!lua)\] "SET" "lock:job:'
 
 
 class Violation(AssertionError):
     """The program has broken one of the guide's promises."""
+
+
+def require(condition: object, message: str) -> None:
+    if not condition:
+        raise Violation(message)
 
 
 def eventually(what: str, condition: Callable[[], object]) -> None:
@@ -48,95 +53,9 @@ def psql(url: str, sql: str) -> list[str]:
     return run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, url).splitlines()
 
 
-class Provider:
-    """A gateway and a warehouse that honour idempotency keys, and a mail server that ignores them."""
-
-    def __init__(self) -> None:
-        self.mutex = threading.Lock()
-        self.requests: list[str] = []
-        # How often each kind of call has taken effect for each order.
-        self.effects: defaultdict[str, Counter[int]] = defaultdict(Counter)
-        self.stock: defaultdict[int, int] = defaultdict(lambda: 1)
-        self.keys: set[str] = set()
-        self.declined: set[int] = set()
-        self.in_flight: dict[socket.socket, tuple[str, float]] = {}
-        # The calls that arrived while an instance awaited another call for the same resource.
-        self.overlaps: list[str] = []
-        # Replies to paths with this prefix wait for `resume`.
-        self.held = "none"
-        self.resume = threading.Event()
-        # Runs before a call takes effect, and returns whether its reply is lost.
-        self.fault: Callable[[str], bool] = lambda _: False
-
-    def count(self, prefix: str) -> int:
-        return sum(path.startswith(prefix) for path in self.requests)
-
-    def apply(self, kind: str, ids: list[int], key: str) -> str:
-        if kind == "stock":
-            return str(self.stock[ids[0]])
-        if kind == "charges" and ids[0] in self.declined:
-            return "declined"
-        if kind == "mail" or key not in self.keys:
-            self.keys.add(key)
-            self.effects[kind][ids[0]] += 1
-            if kind == "picks":
-                self.stock[ids[1]] -= 1
-        return "ok"
-
-    def handle(self, client: socket.socket, path: str, key: str) -> str | None:
-        kind, *rest = path.partition("?")[0].split("/")[1:]
-        ids = [int(it) for it in rest]
-        resource = f"order {ids[0]}" if kind in ("charges", "refunds") else f"{kind} {ids[-1]}"
-        with self.mutex:
-            for other, (used, start) in self.in_flight.items():
-                # The socket of a client that has left is readable.
-                if used == resource and time.monotonic() - start < LIVE_SECONDS:
-                    if not select.select([other], [], [], 0)[0]:
-                        self.overlaps.append(path)
-            self.in_flight[client] = (resource, time.monotonic())
-        is_lost = self.fault(path)
-        with self.mutex:
-            reply = self.apply(kind, ids, key)
-            self.requests.append(path)
-        if path.startswith(self.held):
-            self.resume.wait()
-        with self.mutex:
-            del self.in_flight[client]
-        return None if is_lost else reply
-
-    @contextmanager
-    def serve(self) -> Iterator[str]:
-        provider = self
-
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-
-            def handle(self) -> None:
-                with suppress(ConnectionError):
-                    super().handle()
-
-            def do_POST(self) -> None:
-                reply = provider.handle(self.connection, self.path, self.headers["Idempotency-Key"])
-                self.close_connection = reply is None
-                if reply is not None:
-                    self.wfile.write(f"HTTP/1.1 200 OK\r\nContent-Length: {len(reply)}\r\n\r\n{reply}".encode())
-
-            do_GET = do_POST
-
-        class Server(ThreadingHTTPServer):
-            request_queue_size = 512
-
-            def server_bind(self) -> None:
-                # The base class would look the address up in the DNS.
-                self.socket.bind(self.server_address)
-
-        with Server((HOST, 0), Handler) as server:
-            threading.Thread(target=server.serve_forever, args=[0.05]).start()
-            try:
-                yield f"http://{HOST}:{server.socket.getsockname()[1]}"
-            finally:
-                self.resume.set()
-                server.shutdown()
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0
 
 
 class Process:
@@ -154,8 +73,7 @@ class Process:
             self.child = subprocess.Popen([self.program], env=self.environment, stdout=log, stderr=log)
 
     def is_listening(self) -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex((HOST, self.port)) == 0
+        return is_listening(self.port)
 
     def wait_until_listening(self) -> None:
         def has_started() -> bool:
@@ -171,11 +89,11 @@ class Process:
         self.child.kill()
         self.child.wait()
 
-    def request(self, path: str, json: str = "", timeout: float = 30, method: str = "POST") -> tuple[int, str]:
+    def request(self, path: str, json: str = "", timeout: float = 30) -> Reply:
         """Returns the status and the body. The status is 0 if no response arrives."""
         connection = http.client.HTTPConnection(HOST, self.port, timeout=timeout)
         try:
-            connection.request(method, path, json, {"Content-Type": "application/json"})
+            connection.request("POST", path, json, {"Content-Type": "application/json"})
             response = connection.getresponse()
             return response.status, response.read().decode()
         except (OSError, http.client.HTTPException):
@@ -199,17 +117,42 @@ class Shop(ExitStack):
         self.clients = self.enter_context(ThreadPoolExecutor(128))
         self.callback(setattr, self, "is_closed", True)
         server, name = os.environ["DATABASE_URL"], f"shop_{os.getpid()}_{next(DATABASES)}"
-        psql(server, f"CREATE DATABASE {name}")
+        # The guide's schema changes its role's settings, so each shop has its own role.
+        password, address = secrets.token_hex(), server.partition("@")[2].partition("/")[0]
+        psql(server, f"CREATE ROLE {name} LOGIN PASSWORD '{password}'")
+        psql(server, f"CREATE DATABASE {name} OWNER {name}")
+        self.admin_url = f"{server.rpartition('/')[0]}/{name}"
         self.environment = {
-            "DATABASE_URL": f"{server.rpartition('/')[0]}/{name}",
+            "DATABASE_URL": f"postgres://{name}:{password}@{address}/{name}",
             "REDIS_URL": f"unix://{self.folder}/redis.sock",
-            "PROVIDER_URL": self.enter_context(self.provider.serve()),
+            "PROVIDER_URL": self.enter_context(self.provider.serve(HOST)),
         }
-        self.sql(guide_page.block("CREATE TABLE"))
+        psql(self.environment["DATABASE_URL"], guide_page.block("CREATE TABLE"))
         self.start_redis()
 
     def sql(self, sql: str) -> list[str]:
-        return psql(self.environment["DATABASE_URL"], sql)
+        return psql(self.admin_url, sql)
+
+    def add_orders(self, count: int, needs_reminder: bool = False) -> range:
+        rows = f"SELECT generate_series(10, {count + 9}), '{{}}', 100, {0 if needs_reminder else 1_000_000}"
+        self.sql(f"INSERT INTO orders (id, cart, cents, reminded) {rows}")
+        return range(10, count + 10)
+
+    def start_pgbouncer(self) -> None:
+        """Makes later instances connect through PgBouncer, with its default settings."""
+        url, port = urlsplit(self.environment["DATABASE_URL"]), next(PORTS)
+        settings = self.folder / "pgbouncer.ini"
+        settings.write_text(
+            f"[databases]\n* = host={url.hostname} port={url.port} user={url.username} password={url.password}\n"
+            f"[pgbouncer]\nlisten_addr = {HOST}\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
+        )
+        # PgBouncer refuses to run as root.
+        user = ["--user", "nobody"] if os.getuid() == 0 else []
+        bouncer = subprocess.Popen(["pgbouncer", "--quiet", *user, settings])
+        self.callback(bouncer.wait)
+        self.callback(bouncer.kill)
+        eventually("PgBouncer listens", lambda: is_listening(port))
+        self.environment["DATABASE_URL"] = f"postgres://{url.username}@{HOST}:{port}{url.path}"
 
     def start_redis(self) -> None:
         """Starts an empty server, with the guide's settings."""
@@ -235,15 +178,18 @@ class Shop(ExitStack):
     def redis(self, *command: str) -> str:
         return run("redis-cli", "-s", self.folder / "redis.sock", *command).strip()
 
-    def monitor(self) -> Path:
-        """Returns a file that receives each later command of Redis."""
+    @contextmanager
+    def monitor(self) -> Iterator[Callable[[str], bool]]:
+        """Gives a function that returns whether Redis has since executed a command that matches a pattern."""
         path = self.folder / "commands.log"
         with path.open("w") as log:
             client = subprocess.Popen(["redis-cli", "-s", self.folder / "redis.sock", "MONITOR"], stdout=log)
-        self.callback(client.wait)
-        self.callback(client.kill)
-        eventually("the monitor is attached", path.read_text)
-        return path
+        try:
+            eventually("the monitor is attached", path.read_text)
+            yield lambda pattern: re.search(pattern, path.read_text()) is not None
+        finally:
+            client.kill()
+            client.wait()
 
     def start(self, program: Path | None = None) -> Process:
         process = Process(program or self.program, self.environment, self.folder)
@@ -252,19 +198,25 @@ class Shop(ExitStack):
         process.wait_until_listening()
         return process
 
-    def send(self, instances: list[Process], path: str, json: str = "", first_timeout: float = 30) -> Future[str]:
-        """Repeats a request as the guide tells clients to, and gives the order's state."""
+    def start_and_sweep(self) -> Process:
+        """Starts an instance, and waits for the end of its first sweep."""
+        with self.monitor() as has_executed:
+            instance = self.start()
+            eventually("the sweep ends", lambda: has_executed(TRIES_THE_JOB))
+        return instance
 
-        def client() -> str:
+    def send(self, instances: list[Process], path: str, json: str = "", first_timeout: float = 30) -> Future[Reply]:
+        """Repeats a request as the guide tells clients to."""
+
+        def client() -> Reply:
             deadline, timeout = time.monotonic() + PATIENCE, first_timeout
             while not self.is_closed and time.monotonic() < deadline:
                 status, body = random.choice(instances).request(path, json, timeout)
                 if status not in (0, 409) and status < 500:
-                    assert status == 200, f"{path}: {status} {body}"
-                    return body
+                    return status, body
                 timeout = 30
                 time.sleep(0.25)
-            raise AssertionError(f"{path} never succeeded")
+            raise AssertionError(f"{path} never ended")
 
         return self.clients.submit(client)
 
@@ -282,3 +234,19 @@ def open_shop(program: Path) -> Iterator[Shop]:
             for process in shop.processes:
                 error.add_note(f"{process.log.name}:\n{process.log.read_text()[-3000:]}")
             raise
+
+
+def run_test(test: Callable[[Shop], None], program: Path) -> None:
+    start = time.monotonic()
+    with open_shop(program) as shop:
+        test(shop)
+    print(f"{test.__name__}: ok, {time.monotonic() - start:.0f} s", flush=True)
+
+
+def assert_money_is_right(shop: Shop) -> None:
+    charges, refunds = shop.provider.effects["charges"], shop.provider.effects["refunds"]
+    allowed = {"paid": [(1, 0)], "cancelled": [(0, 0), (1, 1)], "open": [(0, 0)], "sold out": [(0, 0)]}
+    for row in shop.sql("SELECT id, state FROM orders"):
+        order, state = row.split("|")
+        moved = (charges[int(order)], refunds[int(order)])
+        require(moved in allowed.get(state, []), f"order {order} is {state} after (charges, refunds) = {moved}")
