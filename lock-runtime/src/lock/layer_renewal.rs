@@ -241,7 +241,7 @@ mod tests {
         let _added = LayerRenewal::new(&request, &lease, true);
         let mut parts = Vec::new();
         for _ in 0..3 {
-            sleep(limit - ttl).await;
+            sleep(limit.saturating_sub(ttl)).await;
             assert!(lease.is_renewed() && !lease.is_lost());
             parts.push(request.leases.renew_for(limit));
         }

@@ -156,7 +156,7 @@ impl Client {
     /// Sends a request that must not end. Dropping the future makes the client leave.
     pub(super) async fn wait_for_response(&self) {
         match self {
-            Self::Http1(address) => drop(send_until_reset(*address, "/").await),
+            Self::Http1(address) => send_until_reset(*address, "/").await,
             _ => drop(self.checkout().await),
         }
     }

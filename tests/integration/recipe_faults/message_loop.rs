@@ -63,7 +63,7 @@ async fn handle(message: String) {
         "delete the key" => assert!(server.del("lock:session").await),
         "delete the key and hang" => {
             server.del("lock:session").await;
-            pending().await
+            pending::<()>().await;
         }
         other => panic!("unknown message: {other}"),
     }

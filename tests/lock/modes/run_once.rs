@@ -173,7 +173,7 @@ async fn call_cancelled_with_on_cancel_release_can_be_retried_immediately() {
         let (started, has_started) = tokio::sync::oneshot::channel();
         let hang = async {
             started.send(()).unwrap();
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             result = once(&backend.locks, hang) => panic!("the call has ended: {result:?}"),

@@ -29,7 +29,7 @@ async fn lock_is_kept_whenever_the_request_moves() {
     for moves_at in [TTL - 1, TTL, TTL + 1, LIMIT, LIMIT + TTL / 2] {
         let service = Service::new();
         let handler = plain(work_for(moves_at + 100));
-        let (_, freed_at) = tokio::join!(service.send_for(moves_at, handler), service.freed_at());
+        let ((), freed_at) = tokio::join!(service.send_for(moves_at, handler), service.freed_at());
         assert_eq!(freed_at, moves_at + 100);
     }
 }
