@@ -7,8 +7,8 @@
 #   faults    Two instances of that program keep its promises under load and faults.
 #   recipes   The transaction and refund recipes.
 #   drivers   The transactions of the latest database drivers are recognized.
-#   bench     The program's throughput against a hand-written lock, in about two minutes. It runs only if it is named,
-#             and takes [PROFILE [PAIRS [SECONDS]]] instead of a filter. The defaults are `release 6 8`.
+#   bench     The program's throughput against a hand-written lock, in about five minutes. It runs only if it is named,
+#             and takes [PROFILE [PAIRS [SECONDS]]] instead of a filter. The defaults are `release 30 3`.
 #
 # `sections` alone, which .ci/run runs, takes its versions from postgres/guide.lock, so that no new release can break it.
 # The other commands use the latest releases of the crates that the workspace lacks. To update that file, run one of

@@ -4,6 +4,7 @@ Usage: guide_bench.py [PROFILE [PAIRS [SECONDS]]]
 
 Each round starts one instance, with a new database and a new Redis server on a Unix socket. The clients of `load.rs`
 then saturate the CPUs, which they share with all servers. The two services take turns, in alternating order.
+The rounds are many and short, because the speed of a virtual CPU can change by half within a minute.
 """
 
 import os
@@ -77,7 +78,7 @@ def describe(name: str, result: Counter[str]) -> str:
     )
 
 
-def main(profile: str = "release", pairs: str = "6", seconds: str = "8") -> None:
+def main(profile: str = "release", pairs: str = "30", seconds: str = "3") -> None:
     service = guide_page.service()
     sources = {"attribute": service, "hand_written": with_hand_written_lock(service)}
     programs = build(sources | {"load": (FOLDER / "load.rs").read_text()}, profile)
