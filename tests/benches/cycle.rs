@@ -27,10 +27,10 @@ type Result<T = (), E = Box<dyn Error>> = std::result::Result<T, E>;
 /// The last recorded instruction counts per acquire-and-release cycle, measured with rustc 1.100,
 /// x86-64, glibc 2.36, the `metrics` feature enabled and no metrics recorder installed.
 const RECORDED: [(Cycle, u64); 4] = [
-    (Cycle::Attribute, 12_892),
-    (Cycle::Background, 12_151),
-    (Cycle::Guard, 10_941),
-    (Cycle::Layer, 18_397),
+    (Cycle::Attribute, 12_836),
+    (Cycle::Background, 12_055),
+    (Cycle::Guard, 10_860),
+    (Cycle::Layer, 18_324),
 ];
 /// The number of acquire-and-release cycles to measure. It is large enough to average out the
 /// growth of the in-memory backend's hash tables.
