@@ -249,6 +249,7 @@ async fn recipes_work_together_outside_the_workspace() {
     }
 
     assert_errors_are_serialized(&service).await;
+    service.assert_exits_despite_a_stalled_client().await;
     service.restart().await;
 
     for (line, cause) in [

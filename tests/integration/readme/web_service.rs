@@ -99,6 +99,20 @@ impl WebService {
     pub(super) async fn wait_until_closed(&self) {
         wait_for_port(self.address, false).await;
     }
+
+    /// Sends SIGTERM while a client has sent only part of its headers.
+    pub(super) async fn assert_exits_despite_a_stalled_client(&self) {
+        let mut client = tokio::net::TcpStream::connect(self.address).await.unwrap();
+        client
+            .write_all(b"POST /orders/7/pay HTTP/1.1\r\n")
+            .await
+            .unwrap();
+        // The server accepts its connections in order.
+        let reply = crate::frameworks::send(self.address, "POST", "/orders/8/pay", "").await;
+        assert_eq!(reply.0, 200);
+        self.process.terminate();
+        assert!(self.process.wait(PATIENCE * 3).await.success());
+    }
 }
 
 #[test]
@@ -200,16 +214,5 @@ async fn example_runs_outside_the_workspace() {
 #[tokio::test]
 async fn stalled_client_does_not_block_the_exit_outside_the_workspace() {
     let service = WebService::start("stalled", "2024", |example| example).await;
-    let mut client = tokio::net::TcpStream::connect(service.address)
-        .await
-        .unwrap();
-    client
-        .write_all(b"POST /orders/7/pay HTTP/1.1\r\n")
-        .await
-        .unwrap();
-    // The server accepts its connections in order.
-    let reply = crate::frameworks::send(service.address, "POST", "/orders/8/pay", "").await;
-    assert_eq!(reply.0, 200);
-    service.process.terminate();
-    assert!(service.process.wait(PATIENCE * 3).await.success());
+    service.assert_exits_despite_a_stalled_client().await;
 }
